@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::ValueEnum;
 use fairlead_proto::metric::{Metric, MetricKind};
 use fairlead_proto::trace;
-use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::TracerProvider as _;
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
@@ -28,6 +28,9 @@ use tracing_subscriber::{EnvFilter, Layer};
 /// Seconds; finer than kube-proxy's at the low end, where Fairlead lives.
 const BUCKETS: &[f64] =
     &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+
+/// Between two times that samples are counted into their buckets.
+const COUNT_EVERY: Duration = Duration::from_secs(2);
 
 /// What long-running processes log. openraft says of every step what the server says of its result, h2 of every client that it cuts
 /// off, and OpenTelemetry of every batch that [`Collector`] says once.
@@ -210,11 +213,16 @@ fn is_collector(endpoint: &str) -> bool {
     uri.scheme_str() == Some("http") && !authority.is_empty() && has_port && uri.path() == "/" && uri.query().is_none()
 }
 
-/// Installs the process's metrics recorder; the answer renders it. `tables`: what the process measures.
+/// Installs the process's metrics recorder, within a Tokio runtime; the answer renders it. `tables`: what the process measures.
 ///
 /// # Errors
 /// A recorder was installed before.
 pub fn metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + Send + Sync>> {
+    let handle = recorder(tables)?;
+    Ok(Arc::new(move || handle.render()))
+}
+
+fn recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), BUCKETS)?
         .install_recorder()?;
@@ -231,7 +239,16 @@ pub fn metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + 
             MetricKind::Histogram => metrics::describe_histogram!(name, help),
         }
     }
-    Ok(Arc::new(move || handle.render()))
+    tokio::spawn(count_samples(handle.clone()));
+    Ok(handle)
+}
+
+/// Histograms keep every sample until they are counted: without this, for ever where nobody scrapes.
+async fn count_samples(recorder: PrometheusHandle) {
+    loop {
+        tokio::time::sleep(COUNT_EVERY).await;
+        recorder.run_upkeep();
+    }
 }
 
 #[cfg(test)]
@@ -254,5 +271,18 @@ mod tests {
         ] {
             assert!(!is_collector(bad), "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn samples_do_not_pile_up_where_nobody_scrapes() {
+        let recorder = recorder(&[]).unwrap();
+        metrics::histogram!("fairlead_storage_commit_seconds").record(0.125);
+        // To render would count them.
+        let is_counted = || format!("{recorder:?}").contains("sum: 0.125");
+        assert!(!is_counted());
+        tokio::task::yield_now().await;
+        tokio::time::sleep(COUNT_EVERY).await;
+        tokio::time::sleep(COUNT_EVERY / 10).await;
+        assert!(is_counted());
     }
 }
