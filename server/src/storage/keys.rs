@@ -14,7 +14,7 @@
 //! | `state` | generation, `c` | StoredMembership |
 //! | `state` | generation, `d` | digest of the state, hex |
 //! | `state` | generation, `o`, kind, namespace, 0, name | Object |
-//! | `state` | generation, `e`, revision BE | StoredEvent |
+//! | `state` | generation, `e`, revision BE | StoredRun that ends with this revision, or its StoredEvent alone |
 //! | `state` | generation, `s`, client | Session, without its writes |
 //! | `state` | generation, `w`, client, 0, sequence BE | Session of one write |
 //! | `state` | generation, `l`, node | LeaseEpoch |
@@ -82,14 +82,17 @@ pub fn state(generation: u64, tag: u8, rest: &[u8]) -> Vec<u8> {
     key
 }
 
+/// Key of the events that end with a revision.
+#[must_use]
+pub fn events(generation: u64, last: u64) -> Vec<u8> {
+    state(generation, tag::EVENT, &last.to_be_bytes())
+}
+
 /// Key of an object.
 #[must_use]
 pub fn object(generation: u64, key: &Key) -> Vec<u8> {
-    let mut rest = vec![u8::try_from(key.kind as i32).unwrap_or(0)];
-    rest.extend_from_slice(key.namespace.as_bytes());
-    rest.push(0);
-    rest.extend_from_slice(key.name.as_bytes());
-    state(generation, tag::OBJECT, &rest)
+    let head = [tag::OBJECT, u8::try_from(key.kind as i32).unwrap_or(0)];
+    [&generation.to_be_bytes()[..], &head, key.namespace.as_bytes(), &[0], key.name.as_bytes()].concat()
 }
 
 /// Key of one remembered outcome.

@@ -5,9 +5,10 @@ use crate::raft::types::{Entry, LogId, StoredMembership, Vote};
 use crate::storage::log::Recent;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
-use crate::storage::{codec, keys};
+use crate::storage::{codec, events, keys};
 use fairlead_proto::internal::v1::{self as wire, StateRecord, state_record::Kind};
 use rocksdb::{Direction, IteratorMode, ReadOptions};
+use std::collections::VecDeque;
 use std::ops::Range;
 
 /// The log as stored.
@@ -42,6 +43,8 @@ pub struct LoadedState {
     pub membership: StoredMembership,
     /// Generation in force.
     pub generation: u64,
+    /// Last revision of each record of events.
+    pub runs: VecDeque<u64>,
 }
 
 /// Reads a u64 of the `meta` family.
@@ -142,7 +145,7 @@ pub fn state(database: &Database) -> Result<LoadedState, String> {
     };
     let mut items = within(&meta, &end).chain(within(&first, &meta));
     // One record at a time: all of them beside the state would be twice the memory.
-    let mut read_next = || -> Result<Option<StateRecord>, String> {
+    let mut read_next = || -> Result<Option<Vec<Kind>>, String> {
         for item in items.by_ref() {
             let (key, value) = item.map_err(|error| error.to_string())?;
             match key.get(8).copied().ok_or("a state key is too short")? {
@@ -155,7 +158,12 @@ pub fn state(database: &Database) -> Result<LoadedState, String> {
                     loaded.membership = codec::to_stored_membership(&stored).map_err(|error| error.to_string())?;
                 }
                 keys::tag::DIGEST => digest = Some(String::from_utf8_lossy(&value).into_owned()),
-                tag => return Ok(Some(StateRecord { kind: Some(record(tag, &value)?) })),
+                keys::tag::EVENT => {
+                    let run = events::decode(&value).map_err(|error| error.to_string())?;
+                    loaded.runs.extend(run.last().map(|last| last.revision));
+                    return Ok(Some(run.into_iter().map(Kind::Event).collect()));
+                }
+                tag => return Ok(Some(vec![record(tag, &value)?])),
             }
         }
         Ok(None)
@@ -166,7 +174,7 @@ pub fn state(database: &Database) -> Result<LoadedState, String> {
             None
         })
     });
-    let mut records = records.peekable();
+    let mut records = records.flatten().map(|kind| StateRecord { kind: Some(kind) }).peekable();
     let empty = records.peek().is_none();
     let snapshot = Snapshot::from_records(records);
     if let Some(why) = failed {
@@ -188,7 +196,6 @@ fn record(tag: u8, value: &[u8]) -> Result<Kind, String> {
     Ok(match tag {
         keys::tag::META => Kind::Meta(read("state meta", value)?),
         keys::tag::OBJECT => Kind::Object(read("object", value)?),
-        keys::tag::EVENT => Kind::Event(read("event", value)?),
         keys::tag::SESSION | keys::tag::SESSION_WRITE => Kind::Session(read("session", value)?),
         keys::tag::LEASE => Kind::Lease(read("lease", value)?),
         keys::tag::ACCESS => Kind::Access(read("access record", value)?),

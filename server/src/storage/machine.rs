@@ -6,6 +6,7 @@
 
 use crate::machine::{Applied, Snapshot};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::storage::events::Runs;
 use crate::storage::load::{self, LoadedState};
 use crate::storage::snapshot::{self, SnapshotFile};
 use crate::storage::snapshot_store::{Built, SnapshotBuilder, SnapshotStore};
@@ -62,6 +63,7 @@ pub struct StateMachine {
     applied: Option<LogId>,
     membership: StoredMembership,
     generation: u64,
+    runs: Runs,
     /// Bytes and number of the entries applied since a snapshot was last begun.
     since: (u64, u64),
     digests: Digests,
@@ -93,6 +95,7 @@ impl StateMachine {
             applied: loaded.applied,
             membership: loaded.membership,
             generation: loaded.generation,
+            runs: Runs::new(loaded.generation, loaded.runs),
             since: (0, 0),
             digests: Arc::default(),
             traced: Arc::default(),
@@ -201,34 +204,28 @@ impl StateMachine {
                     )));
                 }
                 self.since.0 += logged.encoded().len() as u64;
-                let compacted = self.current.history.compacted();
                 let entry = logged.take().map_err(io::Error::other)?;
                 let traceparent = entry.traceparent.clone();
                 let span = self.begin_span(&traceparent);
                 let applied = self.current.apply(entry);
                 load::executable(&self.current).map_err(io::Error::other)?;
-                self.record(&applied, compacted, writes);
+                self.record(&applied, writes);
                 self.note_span(span, traceparent, &applied);
                 Ok(applied)
             }
         }
     }
 
-    /// Adds what an entry changed to a batch; `compacted` is where the window began before.
-    fn record(&self, applied: &Applied, compacted: u64, writes: &mut Vec<Write>) {
+    /// Adds what an entry changed to a batch.
+    fn record(&mut self, applied: &Applied, writes: &mut Vec<Write>) {
+        applied.changes.iter().for_each(|change| self.runs.add(change, writes));
         let generation = self.generation;
         let mut put = |key, value| writes.push((keys::STATE, key, value));
         for change in &applied.changes {
-            let event = keys::state(generation, keys::tag::EVENT, &change.revision.to_be_bytes());
-            put(event, Some(change.encode_stored()));
             put(
                 keys::object(generation, &change.key),
                 change.encoded.new.as_ref().map(|object| object.bytes().to_vec()),
             );
-        }
-        // What left the window leaves the store in the same batch.
-        for gone in compacted + 1..=self.current.history.compacted() {
-            put(keys::state(generation, keys::tag::EVENT, &gone.to_be_bytes()), None);
         }
         let state = &self.current.state;
         for client in &applied.touched.sessions {
@@ -275,6 +272,7 @@ impl StateMachine {
             responder.send(outcome);
         }
         failpoint::pass(Point::Answered);
+        self.runs.end(self.current.history.compacted(), &mut writes);
         writes.extend(self.closing());
         self.writer.write_later(writes).await
     }
@@ -289,6 +287,7 @@ impl StateMachine {
             self.writer.write(batch, None, false).await?;
             failpoint::pass(Point::HalfInstalled);
         }
+        self.runs = Runs::new(new, (installed.history.compacted() + 1..=installed.history.newest()).collect());
         self.current = installed;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
@@ -318,13 +317,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         let mut chunks = entries.ready_chunks(BATCH);
         while let Some(chunk) = chunks.next().await {
-            let mut writes = Vec::new();
+            let (mut writes, mut bytes) = (Vec::new(), 0);
             let mut answers = Answers::new();
             for item in chunk {
-                let (entry, responder) = item?;
+                let ((entry, responder), before) = (item?, writes.len());
                 let applied = self.execute(entry, &mut writes)?;
                 answers.extend(responder.map(|responder| (responder, applied.answer())));
-                if writer::bytes(&writes) > BATCH_BYTES {
+                bytes += writer::bytes(&writes[before..]);
+                if bytes > BATCH_BYTES {
+                    bytes = 0;
                     self.settle(std::mem::take(&mut writes), std::mem::take(&mut answers)).await?;
                 }
             }

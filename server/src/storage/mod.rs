@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod codec;
+mod events;
 pub mod keys;
 mod load;
 mod log;

@@ -12,8 +12,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// Version of everything stored; a reader refuses a newer one. 2: events without their new state.
-const FORMAT_VERSION: u64 = 2;
+/// Version of everything stored; a reader refuses a newer one. 2: events without their new state. 3: events in runs.
+const FORMAT_VERSION: u64 = 3;
 /// The log's writes fill a memtable of this size before it becomes a file.
 const WRITE_BUFFER: usize = 4 * 1024 * 1024;
 /// Files of that kind that are kept before they are merged: little is read, and much of what they hold is deleted by then.

@@ -277,7 +277,7 @@ fn writes(generation: u64, kind: Kind) -> Vec<Write> {
             vec![put(key, object.encode_to_vec())]
         }
         Kind::Event(event) => {
-            let key = key(keys::tag::EVENT, &event.revision.to_be_bytes());
+            let key = keys::events(generation, event.revision);
             vec![put(key, event.encode_to_vec())]
         }
         Kind::Lease(lease) => {

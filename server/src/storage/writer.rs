@@ -11,6 +11,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation;
 use openraft::storage::IOFlushed;
 use rocksdb::{BoundColumnFamily, WriteBatch, WriteOptions};
+use std::collections::HashMap;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -114,7 +115,7 @@ struct Waiting {
 /// Writes that nobody waits for: the last one of each key.
 #[derive(Default)]
 struct Later {
-    writes: BTreeMap<(&'static str, Vec<u8>), Option<Vec<u8>>>,
+    writes: HashMap<(&'static str, Vec<u8>), Option<Vec<u8>>>,
     bytes: usize,
     since: Option<Instant>,
     room: Vec<OwnedSemaphorePermit>,
@@ -363,8 +364,8 @@ struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    fn new(database: &'a Database) -> Self {
-        Self { database, families: BTreeMap::new(), batch: WriteBatch::default() }
+    fn new(database: &'a Database, bytes: usize) -> Self {
+        Self { database, families: BTreeMap::new(), batch: WriteBatch::with_capacity_bytes(bytes) }
     }
 
     fn put(&mut self, family: &'static str, key: &[u8], value: Option<&[u8]>) -> Result<(), String> {
@@ -400,11 +401,15 @@ fn commit(database: &Database, taken: &Taken) -> Result<(), String> {
         let left = database.commits_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
         left.map_err(|_| "No space left on device (tests)".to_owned())?;
     }
-    let mut batch = Batch::new(database);
+    let size = taken.later.bytes + taken.jobs.iter().map(|job| bytes(&job.writes)).sum::<usize>();
+    let mut batch = Batch::new(database, size + size / 8);
     let first = taken.jobs.iter().position(|job| !job.is_log()).unwrap_or(taken.jobs.len());
     let (entries, rest) = taken.jobs.split_at(first);
     batch.add(entries)?;
-    for ((family, key), value) in &taken.later.writes {
+    // A memtable takes keys sooner in their order.
+    let mut later: Vec<_> = taken.later.writes.iter().collect();
+    later.sort_unstable_by_key(|(key, _)| *key);
+    for ((family, key), value) in later {
         batch.put(family, key, value.as_deref())?;
     }
     batch.add(rest)?;

@@ -81,6 +81,9 @@ async fn the_window_in_the_store_is_the_window_in_memory() {
     let mut node = Node::with(1).await;
     let count = WINDOW + 600;
     for from in (1..count).step_by(512) {
+        if from == 513 {
+            node.reopen(); // What was stored before a restart goes, too.
+        }
         let entries = from..(from + 512).min(count);
         append(&mut node.get().log, entries.clone().map(entry)).await.unwrap();
         apply(&mut node.get().machine, entries.map(entry)).await.unwrap();
@@ -95,7 +98,13 @@ async fn the_window_in_the_store_is_the_window_in_memory() {
     let family = database.family(keys::STATE).unwrap();
     let events = database.db.iterator_cf(&family, rocksdb::IteratorMode::Start);
     let events = events.filter(|item| item.as_ref().unwrap().0[8] == keys::tag::EVENT);
-    assert_eq!(events.count() as u64, WINDOW, "what left the window left the store");
+    let runs: Vec<_> = events.map(|item| crate::storage::events::decode(&item.unwrap().1).unwrap()).collect();
+    let is_in_window = |event: &&fairlead_proto::internal::v1::StoredEvent| event.revision > after.history.compacted();
+    assert_eq!(runs.iter().flatten().filter(is_in_window).count() as u64, WINDOW);
+    assert!(
+        runs.iter().all(|run| run.last().is_some_and(|last| is_in_window(&last))),
+        "what left the window left the store"
+    );
     assert!(after.state.list(Kind::Namespace, "").count() as u64 > WINDOW);
 }
 

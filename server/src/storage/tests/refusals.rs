@@ -106,7 +106,7 @@ async fn holes_and_records_that_are_not_what_they_were_are_refused() {
         (keys::STATE, &object, Some(b"\xff\xff"), "can't be decoded"),
         (keys::STATE, &keys::state(0, b'z', &[]), Some(b""), "newer version"),
         (keys::STATE, &keys::state(0, keys::tag::DIGEST, &[]), None, "does not match its digest"),
-        (keys::META, keys::FORMAT, Some(&3_u64.to_be_bytes()), "start the version that wrote it"),
+        (keys::META, keys::FORMAT, Some(&4_u64.to_be_bytes()), "start the version that wrote it"),
     ];
     for (family, key, value, why) in damages {
         let mut node = Node::with(9).await;
