@@ -2,24 +2,24 @@
 //! and what the server pays for them. It measures and prints; it judges nothing.
 
 mod etcd;
+mod lean;
 
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand, ValueEnum};
-use fairlead_proto::v1::node_sync_client::NodeSyncClient;
-use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
-    AgentMessage, Applied, ApplyRequest, Hello, Input, Kind, WatchRequest, WriteOptions, agent_message, input,
-    server_message,
+    AgentMessage, Applied, ApplyRequest, CreateRequest, EventType, Hello, Input, Kind, ObjectResponse, UpdateRequest,
+    WatchRequest, WriteOptions, agent_message, input,
 };
+use lean::Line;
 use prost::Message as _;
 use serde_json::json;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use tonic::transport::Channel;
 
-/// Streams of one connection.
+/// Watchers of one connection.
 const STREAMS: usize = 500;
 /// Streams that are being opened at once: a server takes a bounded number of requests from one client.
 const OPENING: u64 = 256;
@@ -49,7 +49,7 @@ enum What {
         pid: u32,
         #[arg(long, value_delimiter = ',', default_value = "1,1000,10000")]
         counts: Vec<usize>,
-        #[arg(long, default_value_t = 30)]
+        #[arg(long, default_value_t = 60)]
         rounds: u64,
     },
     /// A pod's change → its delta at many nodes
@@ -60,8 +60,11 @@ enum What {
         pid: u32,
         #[arg(long, value_delimiter = ',', default_value = "1000,5000")]
         counts: Vec<usize>,
-        #[arg(long, default_value_t = 30)]
+        #[arg(long, default_value_t = 200)]
         rounds: u64,
+        /// Nodes that share a connection; a real agent has its own
+        #[arg(long, default_value = "500")]
+        streams: NonZeroUsize,
     },
 }
 
@@ -71,7 +74,7 @@ enum Store {
     Etcd,
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     match Args::parse().what {
         What::Watchers { on, server, pid, counts, rounds } => {
@@ -79,22 +82,21 @@ async fn main() -> anyhow::Result<()> {
                 watchers(on, (&server, pid), (count, rounds)).await?;
             }
         }
-        What::Nodes { server, pid, counts, rounds } => {
+        What::Nodes { server, pid, counts, rounds, streams } => {
             for count in counts {
-                nodes((&server, pid), (count, rounds)).await?;
+                nodes((&server, pid), (count, rounds), streams).await?;
             }
         }
     }
     Ok(())
 }
 
-async fn connect(server: &str, streams: usize) -> anyhow::Result<Vec<Channel>> {
-    let mut channels = Vec::new();
-    for _ in 0..streams.div_ceil(STREAMS).max(1) {
-        let endpoint = Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true);
-        channels.push(endpoint.connect().await.with_context(|| server.to_owned())?);
+async fn connect(server: &str, count: usize) -> anyhow::Result<Vec<Line>> {
+    let mut lines = Vec::new();
+    for _ in 0..count {
+        lines.push(Line::open(server).await?);
     }
-    Ok(channels)
+    Ok(lines)
 }
 
 /// What a process has used so far: processor time, and the memory that it holds.
@@ -176,32 +178,30 @@ impl Report {
 }
 
 async fn watchers(on: Store, (server, pid): (&str, u32), (count, rounds): (usize, u64)) -> anyhow::Result<()> {
+    let writer = Line::open(server).await?;
+    write(on, &writer, 0).await?;
     let before = usage(pid)?;
     let (tell, times) = mpsc::unbounded_channel();
-    let channels = connect(server, count).await?;
+    let lines = connect(server, count.div_ceil(STREAMS)).await?;
     let opened = Arc::new(AtomicU64::new(0));
     let mut tasks = tokio::task::JoinSet::new();
     for index in 0..count {
-        let (channel, tell, opened) = (channels[index % channels.len()].clone(), tell.clone(), opened.clone());
+        let (line, tell, opened) = (lines[index % lines.len()].clone(), tell.clone(), opened.clone());
         take_turn(&opened, index).await?;
         tasks.spawn(async move {
             match on {
-                Store::Fairlead => fairlead_watcher(channel, &tell, &opened).await,
-                Store::Etcd => etcd_watcher(channel, &tell, &opened).await,
+                Store::Fairlead => fairlead_watcher(line, &tell, &opened).await,
+                Store::Etcd => etcd_watcher(line, &tell, &opened).await,
             }
         });
     }
     wait_until(&opened, count, &mut tasks).await?;
     let idle = usage(pid)?;
-    let writer = connect(server, 1).await?.remove(0);
     let (mut heard, mut all, mut last) = (Heard { times }, Vec::new(), Vec::new());
     let begun = usage(pid)?;
     for round in 1..=rounds {
         let start = Instant::now();
-        match on {
-            Store::Fairlead => drop(annotate(&writer, round).await?),
-            Store::Etcd => etcd_put(&writer, round).await?,
-        }
+        write(on, &writer, round).await?;
         let times = heard.all((round, count), start).await?;
         last.extend(times.last());
         all.extend(times);
@@ -244,36 +244,56 @@ async fn wait_until(
 
 type Tell = mpsc::UnboundedSender<(u64, Instant)>;
 
-fn service(round: u64) -> serde_json::Value {
+fn service() -> serde_json::Value {
     json!({
         "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": "fan", "namespace": "default", "annotations": {"round": round.to_string()}},
+        "metadata": {"name": "fan", "namespace": "default"},
         "spec": {"selector": {"app": "fan"}, "ports": [{"port": 80, "targetPort": 8080}]}
     })
 }
 
-async fn apply(channel: &Channel, object: &serde_json::Value, status: bool) -> anyhow::Result<u64> {
+async fn apply(line: &Line, object: &serde_json::Value, status: bool) -> anyhow::Result<u64> {
     let input = Some(Input { form: Some(input::Form::ManifestJson(object.to_string())) });
     let options = Some(WriteOptions { status, ..WriteOptions::default() });
     let request = ApplyRequest { input, options };
-    Ok(ObjectsClient::new(channel.clone()).apply(request).await?.into_inner().revision)
+    Ok(ObjectResponse::decode(line.call("/fairlead.v1.Objects/Apply")?.ask(&request).await?)?.revision)
 }
 
-async fn annotate(channel: &Channel, round: u64) -> anyhow::Result<u64> {
-    apply(channel, &service(round), false).await
+/// Writes what is watched.
+async fn write(on: Store, line: &Line, round: u64) -> anyhow::Result<()> {
+    if on == Store::Etcd {
+        let request = etcd::Request { key: ETCD_KEY.to_vec(), value: lean::payload(round).into_bytes() };
+        return line.call("/etcdserverpb.KV/Put")?.ask(&request).await.map(drop);
+    }
+    let input = lean::service("watched", round);
+    if round == 0 {
+        // It may be there already: then the update works, and else it says why not.
+        let _ =
+            line.call("/fairlead.v1.Objects/Create")?.ask(&CreateRequest { input: input.clone(), options: None }).await;
+    }
+    line.call("/fairlead.v1.Objects/Update")?.ask(&UpdateRequest { input, options: None }).await.map(drop)
 }
 
-async fn fairlead_watcher(channel: Channel, tell: &Tell, opened: &AtomicU64) -> anyhow::Result<()> {
-    let request = WatchRequest { kind: Kind::Service as i32, namespace: "default".into(), ..WatchRequest::default() };
-    let mut events = ObjectsClient::new(channel).watch(request).await?.into_inner();
-    while let Some(event) = events.message().await? {
-        let at = Instant::now();
-        if event.initial_events_end {
-            opened.fetch_add(1, Ordering::Relaxed);
-        }
-        let round = event.object.as_ref().and_then(|object| object.metadata().annotations.get("round")?.parse().ok());
-        if let Some(round) = round {
-            let _ = tell.send((round, at));
+/// A `WatchResponse` without its object: of neither store is the value decoded.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Event {
+    #[prost(enumeration = "EventType", tag = "1")]
+    kind: i32,
+    #[prost(bool, tag = "4")]
+    initial_events_end: bool,
+}
+
+async fn fairlead_watcher(line: Line, tell: &Tell, opened: &AtomicU64) -> anyhow::Result<()> {
+    let (kind, namespace, name) = (Kind::Service as i32, "default".into(), "watched".into());
+    let request = WatchRequest { kind, namespace, name, ..WatchRequest::default() };
+    let mut events = line.call("/fairlead.v1.Objects/Watch")?.begin(&request, true).await?;
+    let mut round = 0;
+    while let Some(event) = events.hear().await? {
+        let event = Event::decode(event)?;
+        opened.fetch_add(event.initial_events_end.into(), Ordering::Relaxed);
+        if event.kind() == EventType::Modified {
+            round += 1;
+            let _ = tell.send((round, Instant::now()));
         }
     }
     Ok(())
@@ -298,51 +318,21 @@ struct EtcdEvents {
     #[prost(bool, tag = "3")]
     created: bool,
     #[prost(message, repeated, tag = "11")]
-    events: Vec<EtcdEvent>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct EtcdEvent {
-    #[prost(message, optional, tag = "2")]
-    kv: Option<EtcdValue>,
-}
-
-#[derive(Clone, PartialEq, prost::Message)]
-struct EtcdValue {
-    #[prost(bytes = "vec", tag = "5")]
-    value: Vec<u8>,
+    events: Vec<etcd::Answer>,
 }
 
 const ETCD_KEY: &[u8] = b"/fan";
 
-async fn etcd_put(channel: &Channel, round: u64) -> anyhow::Result<()> {
-    // About as long as the service.
-    let value = format!("{round} {:0>400}", "").into_bytes();
-    let request = etcd::Request { key: ETCD_KEY.to_vec(), value };
-    let mut grpc = tonic::client::Grpc::new(channel.clone());
-    let _: etcd::Answer = etcd::ask(&mut grpc, "/etcdserverpb.KV/Put", request).await?;
-    Ok(())
-}
-
-async fn etcd_watcher(channel: Channel, tell: &Tell, opened: &AtomicU64) -> anyhow::Result<()> {
-    let mut grpc = tonic::client::Grpc::new(channel);
-    grpc.ready().await?;
-    // The stream stays open as long as its body.
-    let (_open, rest) = mpsc::channel::<EtcdWatch>(1);
-    let first = EtcdWatch { create: Some(EtcdKey { key: ETCD_KEY.to_vec() }) };
-    let body = futures::StreamExt::chain(tokio_stream::once(first), tokio_stream::wrappers::ReceiverStream::new(rest));
-    let path = http::uri::PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
-    let codec = tonic_prost::ProstCodec::<EtcdWatch, EtcdEvents>::default();
-    let mut events = grpc.streaming(tonic::Request::new(body), path, codec).await?.into_inner();
-    while let Some(answer) = events.message().await? {
-        let at = Instant::now();
-        if answer.created {
-            opened.fetch_add(1, Ordering::Relaxed);
-        }
-        for event in answer.events {
-            let value = event.kv.map(|kv| kv.value).unwrap_or_default();
-            let round = String::from_utf8_lossy(&value).split(' ').next().and_then(|round| round.parse().ok());
-            let _ = tell.send((round.unwrap_or(0), at));
+async fn etcd_watcher(line: Line, tell: &Tell, opened: &AtomicU64) -> anyhow::Result<()> {
+    let request = EtcdWatch { create: Some(EtcdKey { key: ETCD_KEY.to_vec() }) };
+    let mut answers = line.call("/etcdserverpb.Watch/Watch")?.begin(&request, false).await?;
+    let mut round = 0;
+    while let Some(answer) = answers.hear().await? {
+        let answer = EtcdEvents::decode(answer)?;
+        opened.fetch_add(answer.created.into(), Ordering::Relaxed);
+        for _ in answer.events {
+            round += 1;
+            let _ = tell.send((round, Instant::now()));
         }
     }
     Ok(())
@@ -360,20 +350,20 @@ fn pod(round: u64) -> serde_json::Value {
     })
 }
 
-async fn nodes((server, pid): (&str, u32), (count, rounds): (usize, u64)) -> anyhow::Result<()> {
-    let writer = connect(server, 1).await?.remove(0);
-    annotate(&writer, 0).await?;
+async fn nodes((server, pid): (&str, u32), (count, rounds): (usize, u64), streams: NonZeroUsize) -> anyhow::Result<()> {
+    let writer = Line::open(server).await?;
+    apply(&writer, &service(), false).await?;
     apply(&writer, &pod(0), false).await?;
     let before = usage(pid)?;
     let (tell, times) = mpsc::unbounded_channel();
-    let channels = connect(server, count).await?;
+    let lines = connect(server, count.div_ceil(streams.get())).await?;
     let (opened, bytes) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let mut tasks = tokio::task::JoinSet::new();
     for index in 0..count {
-        let (channel, tell) = (channels[index % channels.len()].clone(), tell.clone());
+        let (line, tell) = (lines[index % lines.len()].clone(), tell.clone());
         let counts = (opened.clone(), bytes.clone());
         take_turn(&opened, index).await?;
-        tasks.spawn(async move { node(channel, index, &tell, counts).await });
+        tasks.spawn(async move { node(line, index, &tell, counts).await });
     }
     wait_until(&opened, count, &mut tasks).await?;
     // Node objects come in while the streams open; then all is quiet.
@@ -392,15 +382,30 @@ async fn nodes((server, pid): (&str, u32), (count, rounds): (usize, u64)) -> any
     let ended = usage(pid)?;
     Report { what: "fairlead nodes".into(), count, before, idle, begun, ended, rounds, all, last }.print();
     let sent = bytes.load(Ordering::Relaxed) / rounds / count as u64;
-    println!("{:22} {count:6}: {sent} bytes a change and node", "");
+    println!("{:22} {count:6}: {sent} bytes a change and node; {streams} on each connection", "");
     tasks.shutdown().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     Ok(())
 }
 
+/// A `ServerMessage`, as far as it is acknowledged: real nodes decode the rest on processors of their own.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Told {
+    #[prost(message, optional, tag = "2")]
+    delta: Option<Delta>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Delta {
+    #[prost(uint64, tag = "2")]
+    to: u64,
+    #[prost(bool, tag = "12")]
+    more: bool,
+}
+
 /// A node that acknowledges what it gets, and programs nothing.
 async fn node(
-    channel: Channel,
+    line: Line,
     index: usize,
     tell: &Tell,
     (opened, bytes): (Arc<AtomicU64>, Arc<AtomicU64>),
@@ -413,20 +418,18 @@ async fn node(
         node_ips: vec![format!("10.{}.{}.{}", 128 + index / 65_536, index / 256 % 256, index % 256)],
         ..Hello::default()
     };
-    let (up, messages) = mpsc::channel(8);
-    up.send(AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) }).await?;
-    let body = tokio_stream::wrappers::ReceiverStream::new(messages);
-    let mut down = NodeSyncClient::new(channel).sync(body).await?.into_inner();
+    let hello = AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) };
+    let mut talk = line.call("/fairlead.v1.NodeSync/Sync")?.begin(&hello, false).await?;
     let mut first = true;
-    while let Some(message) = down.message().await? {
+    while let Some(message) = talk.hear().await? {
         let at = Instant::now();
-        bytes.fetch_add(message.encoded_len() as u64, Ordering::Relaxed);
-        let Some(server_message::Kind::Delta(delta)) = message.kind else { continue };
+        bytes.fetch_add(message.len() as u64, Ordering::Relaxed);
+        let Some(delta) = Told::decode(message)?.delta else { continue };
         if delta.more {
             continue;
         }
         let applied = Applied { revision: delta.to, took_us: 1 };
-        up.send(AgentMessage { kind: Some(agent_message::Kind::Applied(applied)) }).await?;
+        talk.say(&AgentMessage { kind: Some(agent_message::Kind::Applied(applied)) })?;
         if std::mem::take(&mut first) {
             opened.fetch_add(1, Ordering::Relaxed);
         }

@@ -9,10 +9,11 @@ use clap::{Parser, Subcommand, ValueEnum};
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
-    ApplyRequest, CreateRequest, GetRequest, Input, Kind, ObjectMeta, Service, ServicePort, ServiceSpec, UpdateRequest,
-    WaitProgrammedRequest, WriteOptions, input,
+    ApplyRequest, CreateRequest, GetRequest, Input, Kind, UpdateRequest, WaitProgrammedRequest, WriteOptions, input,
 };
-use lean::Line;
+use lean::{Line, payload};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,6 +58,9 @@ enum What {
         /// Their processes, in the same order
         #[arg(long, value_delimiter = ',')]
         pids: Vec<i32>,
+        /// Ask it to stop instead; print the longest time between two writes meanwhile
+        #[arg(long)]
+        planned: bool,
     },
     /// Endpoint change → programmed → first answered connection, with many services
     Endpoint {
@@ -87,7 +91,7 @@ enum Op {
     Read,
 }
 
-#[tokio::main]
+#[tokio::main(flavor = "current_thread")]
 async fn main() -> anyhow::Result<()> {
     match Args::parse().what {
         What::Load { on, op, servers, clients, seconds } => {
@@ -97,7 +101,7 @@ async fn main() -> anyhow::Result<()> {
             Ok(())
         }
         What::Nothing { listen } => lean::answer_all(tokio::net::TcpListener::bind(listen).await?, ANSWER).await,
-        What::Failover { on, servers, pids } => failover(on, &servers, &pids).await,
+        What::Failover { on, servers, pids, planned } => failover(on, &servers, &pids, planned).await,
         What::Endpoint { server, services, rounds, pod, node } => {
             endpoint(&server, (services, rounds), pod, &node).await
         }
@@ -106,11 +110,6 @@ async fn main() -> anyhow::Result<()> {
 
 /// Bytes of an answer with such an object.
 const ANSWER: u32 = 800;
-
-/// A payload of about the size of a Service object.
-fn payload(round: u64) -> String {
-    format!("{round:0>400}")
-}
 
 async fn load(what: (Store, Op), servers: &[String], clients: usize, lasting: Duration) -> anyhow::Result<()> {
     let (on, op) = what;
@@ -170,19 +169,7 @@ fn manifest(value: &serde_json::Value) -> Option<Input> {
 
 async fn fairlead_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -> anyhow::Result<Vec<Duration>> {
     let name = format!("load-{client}");
-    // As a program writes it: a message, as etcd gets one.
-    let service = |round: u64| {
-        let metadata = ObjectMeta {
-            name: name.clone(),
-            namespace: "default".into(),
-            annotations: [("load".into(), payload(round))].into(),
-            ..ObjectMeta::default()
-        };
-        let ports = vec![ServicePort { port: 80, ..ServicePort::default() }];
-        let spec = Some(ServiceSpec { ports, ..ServiceSpec::default() });
-        let service = Service { metadata: Some(metadata), spec, ..Service::default() };
-        Some(Input { form: Some(input::Form::Object(service.into())) })
-    };
+    let service = |round: u64| lean::service(&name, round);
     let options = || Some(WriteOptions::default());
     // It may be there from an earlier round: then the updates work, and else they say why not.
     let create = CreateRequest { input: service(0), options: options() };
@@ -199,7 +186,7 @@ async fn fairlead_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -
         match op {
             Op::Write => update.ask(&UpdateRequest { input: service(round), options: options() }).await?,
             Op::Read => get.ask(&wanted).await?,
-        }
+        };
         latencies.push(begun.elapsed());
     }
     Ok(latencies)
@@ -221,7 +208,7 @@ async fn etcd_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -> an
         match op {
             Op::Write => put.ask(&etcd::Request { key: key.clone(), value: payload(round).into_bytes() }).await?,
             Op::Read => range.ask(&etcd::Request { key: key.clone(), value: Vec::new() }).await?,
-        }
+        };
         latencies.push(begun.elapsed());
     }
     Ok(latencies)
@@ -244,6 +231,8 @@ struct EtcdHeader {
 
 /// Time for one attempt after the leader's end.
 const ATTEMPT: Duration = Duration::from_millis(100);
+/// Time for which writes go on after a leader was asked to stop.
+const HANDED_OVER: Duration = Duration::from_millis(1_500);
 
 async fn leads(on: Store, channel: Channel, server: &str) -> anyhow::Result<bool> {
     if on == Store::Fairlead {
@@ -270,7 +259,7 @@ async fn write_once(on: Store, channel: Channel, round: u64) -> anyhow::Result<(
     Ok(())
 }
 
-async fn failover(on: Store, servers: &[String], pids: &[i32]) -> anyhow::Result<()> {
+async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
     ensure!(servers.len() == pids.len() && servers.len() > 2, "three servers and their processes");
     let mut channels = Vec::new();
     for server in servers {
@@ -288,22 +277,33 @@ async fn failover(on: Store, servers: &[String], pids: &[i32]) -> anyhow::Result
     for channel in &others {
         write_once(on, channel.clone(), 0).await?;
     }
-    nix::sys::signal::kill(nix::unistd::Pid::from_raw(pids[leader]), nix::sys::signal::Signal::SIGKILL)?;
+    kill(Pid::from_raw(pids[leader]), if planned { Signal::SIGTERM } else { Signal::SIGKILL })?;
     let begun = Instant::now();
     // A client at each of the others, which tries again at once.
     let mut clients = tokio::task::JoinSet::new();
     for channel in others {
         clients.spawn(async move {
-            let mut round = 1;
-            while !matches!(tokio::time::timeout(ATTEMPT, write_once(on, channel.clone(), round)).await, Ok(Ok(()))) {
-                round += 1;
-                tokio::time::sleep(Duration::from_millis(1)).await;
+            let (mut last, mut longest) = (begun, Duration::ZERO);
+            for round in 1.. {
+                if !matches!(tokio::time::timeout(ATTEMPT, write_once(on, channel.clone(), round)).await, Ok(Ok(()))) {
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                    continue;
+                }
+                (longest, last) = (longest.max(last.elapsed()), Instant::now());
+                if !planned || begun.elapsed() > HANDED_OVER {
+                    break;
+                }
             }
+            longest
         });
+        // A second one would write the same object.
+        if planned {
+            break;
+        }
     }
     let first = tokio::time::timeout(Duration::from_secs(60), clients.join_next()).await;
-    first.context("no write within 60 s")?.context("no client")??;
-    println!("{:.1} {}", begun.elapsed().as_secs_f64() * 1e3, pids[leader]);
+    let took = first.context("no write within 60 s")?.context("no client")??;
+    println!("{:.1} {}", took.as_secs_f64() * 1e3, pids[leader]);
     clients.shutdown().await;
     Ok(())
 }

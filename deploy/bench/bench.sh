@@ -2,7 +2,7 @@
 # Measures Fairlead beside its peers, in one run on one machine: read the ratios, not the absolute figures.
 # 1. Writes and linearizable reads on three servers on loopback, beside three of Debian's etcd on the same disk, and beside servers
 #    that do nothing but answer.
-# 2. The leader killed: time until the next successful write, beside etcd.
+# 2. The leader killed, or stopped: time without a successful write, beside etcd.
 # 3. A write to many watchers of one server, beside etcd, and a pod's change to many simulated nodes; what they cost.
 # 4. Endpoint change → programmed rule → first answered connection, with 1,000 and 5,000 services, in a network namespace
 #    of its own, with iptables and with nftables, beside a full iptables-restore of the same rules (a full sync's cost).
@@ -10,7 +10,7 @@
 # 6. Lists and watches of Kubernetes' API, beside the same over gRPC.
 # 7. What one server holds of a cluster in memory and on disk, and how soon it answers again after a kill -9, beside etcd.
 # Usage: bench.sh FAIRLEAD PROGRAMS   (the binary, and the folder of the load programs). SECONDS_EACH, CLIENTS, WATCHERS, NODES,
-# SERVICES and FILLED override.
+# TURNS, FAILOVERS, SERVICES and FILLED override.
 set -euo pipefail
 fairlead=$1 load=$2/load fan=$2/fan kube=$2/kube size=$2/size
 each=${SECONDS_EACH:-4} clients=${CLIENTS:-1,16,128,512} sizes=${SERVICES:-1000 5000}
@@ -37,17 +37,38 @@ server_f() { start "$fairlead" --insecure server --name "n$(($1 + 1))" --data-di
 server_e() { start etcd --name "e$1" --data-dir "$work/e$1" --listen-client-urls "http://127.0.0.1:184${1}0" --advertise-client-urls "http://127.0.0.1:184${1}0" \
   --listen-peer-urls "http://127.0.0.1:184${1}1" --initial-advertise-peer-urls "http://127.0.0.1:184${1}1" --initial-cluster "$etcds" --initial-cluster-state new; }
 
+# Begins anew with so many members of fairlead or etcd: `servers` are their addresses, `members` their processes.
+found() {
+  local i base=174
+  [ "$1" = fairlead ] || base=184
+  cluster="" etcds="" servers="" members=()
+  rm -rf "$work"/[ef][012]
+  for ((i = 0; i < $2; i++)); do
+    cluster+=${cluster:+,}n$((i + 1))=127.0.0.1:174${i}1 etcds+=${etcds:+,}e$i=http://127.0.0.1:184${i}1 servers+=${servers:+,}127.0.0.1:$base${i}0
+  done
+  for ((i = 0; i < $2; i++)); do "server_${1:0:1}" "$i"; members[i]=${pids[-1]}; done
+  if [ "$1" = fairlead ]; then wait_for "$fairlead" --insecure --server 127.0.0.1:17400 get ns default; else wait_for curl -sf http://127.0.0.1:18400/health; fi
+}
+
+# Peer, ours, peer, …: a shared machine may be twice as fast a minute later.
+turns=(etcd)
+for _ in $(seq "${TURNS:-3}"); do turns+=(fairlead etcd); done
+# Of lines "store|what|figure": each of our turns against the mean of etcd's before and after it.
+ratios() {
+  awk -F '|' '$1 == "fairlead" { ours[$2] = $3; next }
+    !($2 in peer) { order[++count] = $2 }
+    $2 in ours { told[$2] = told[$2] sprintf(" %5.2f", 2 * ours[$2] / (peer[$2] + $3)) }
+    { peer[$2] = $3 }
+    END { for (i = 1; i <= count; i++) printf "%-42s%s times etcd\n", order[i] ":", told[order[i]] }'
+}
+
 echo "== writes and linearizable reads, three servers on loopback, $(nproc) cores, data on $(df --output=source "$work" | tail -n 1)"
-etcds=e0=http://127.0.0.1:18401,e1=http://127.0.0.1:18411,e2=http://127.0.0.1:18421
-cluster=n1=127.0.0.1:17401,n2=127.0.0.1:17411,n3=127.0.0.1:17421
-for i in 0 1 2; do server_f "$i"; done
-wait_for "$fairlead" --insecure --server 127.0.0.1:17400 get ns default
-for op in write read; do "$load" load --on fairlead --op $op --servers 127.0.0.1:17400,127.0.0.1:17410,127.0.0.1:17420 --clients "$clients" --seconds "$each"; done
-stop_all
-for i in 0 1 2; do server_e "$i"; done
-wait_for curl -sf http://127.0.0.1:18400/health
-for op in write read; do "$load" load --on etcd --op $op --servers 127.0.0.1:18400,127.0.0.1:18410,127.0.0.1:18420 --clients "$clients" --seconds "$each"; done
-stop_all
+for what in "${turns[@]}"; do
+  found "$what" 3
+  for op in write read; do "$load" load --on "$what" --op $op --servers "$servers" --clients "$clients" --seconds "$each" | tee -a "$work/load.txt"; done
+  stop_all
+done
+awk '{ of = $1 "|" $2 ", " $3 " clients, " } $3 == 1 { print of "p50|" $8; next } { print of "a second|" $5; print of "p99|" $11 }' "$work/load.txt" | ratios
 
 echo "== the same clients, and servers that only answer: no store can be faster here"
 for i in 0 1 2; do start "$load" nothing --listen "127.0.0.1:174${i}0"; done
@@ -55,34 +76,36 @@ sleep 1
 "$load" load --on fairlead --op read --servers 127.0.0.1:17400,127.0.0.1:17410,127.0.0.1:17420 --clients "$clients" --seconds "$each" | sed 's/^fairlead /nothing  /'
 stop_all
 
-echo "== the leader is killed -9: time until the next successful write, ${FAILOVERS:-10} times, three servers on loopback"
-for what in fairlead etcd; do
-  members=() times=()
-  for i in 0 1 2; do "server_${what:0:1}" "$i"; members[i]=${pids[-1]}; done
-  if [ "$what" = fairlead ]; then base=174; wait_for "$fairlead" --insecure --server 127.0.0.1:17400 get ns default; else base=184; wait_for curl -sf http://127.0.0.1:18400/health; fi
-  for _ in $(seq "${FAILOVERS:-10}"); do
+echo "== time without a successful write when the leader is killed -9, or stopped as planned; three servers on loopback"
+for case in fairlead: etcd: fairlead:planned; do
+  what=${case%:*} planned=${case#*:} times=()
+  found "$what" 3
+  for _ in $(seq "${FAILOVERS:-20}"); do
     sleep 3
-    said=$("$load" failover --on "$what" --servers "127.0.0.1:${base}00,127.0.0.1:${base}10,127.0.0.1:${base}20" --pids "$(IFS=,; echo "${members[*]}")")
+    said=$("$load" failover --on "$what" --servers "$servers" --pids "$(IFS=,; echo "${members[*]}")" ${planned:+--planned})
     times+=("${said% *}")
     wait "${said#* }" 2> /dev/null || true
     for i in 0 1 2; do [ "${members[i]}" != "${said#* }" ] || { "server_${what:0:1}" "$i"; members[i]=${pids[-1]}; }; done
   done
-  printf '%s\n' "${times[@]}" | sort -n | awk -v what="$what" '{t[NR] = $1} END {printf "%-9s failover: best %.0f ms, median %.0f ms, worst %.0f ms of %d\n", what, t[1], t[int((NR + 1) / 2)], t[NR], NR}'
+  printf '%s\n' "${times[@]}" | sort -n | awk -v what="$what, ${planned:-killed}" '{t[NR] = $1} END {printf "%-17s: best %.0f ms, median %.0f ms, worst %.0f ms of %d\n", what, t[1], t[int((NR + 1) / 2)], t[NR], NR}'
   stop_all
 done
 
 echo "== many watchers and many nodes of one server, on loopback"
-start "$fairlead" --insecure server --name w1 --data-dir "$work/w" --listen-grpc 127.0.0.1:17430 --listen-peer 127.0.0.1:17431 \
-  --listen-https 127.0.0.1:17432 --listen-dns 127.0.0.1:17433 --listen-metrics 127.0.0.1:17434
-wait_for "$fairlead" --insecure --server 127.0.0.1:17430 get ns default
-"$fan" watchers --on fairlead --server 127.0.0.1:17430 --pid "${pids[-1]}" --counts "$watchers"
-"$fan" nodes --server 127.0.0.1:17430 --pid "${pids[-1]}" --counts "$nodes"
-stop_all
-start etcd --name w1 --data-dir "$work/we" --listen-client-urls http://127.0.0.1:18430 --advertise-client-urls http://127.0.0.1:18430 \
-  --listen-peer-urls http://127.0.0.1:18431 --initial-advertise-peer-urls http://127.0.0.1:18431 --initial-cluster w1=http://127.0.0.1:18431
-wait_for curl -sf http://127.0.0.1:18430/health
-"$fan" watchers --on etcd --server 127.0.0.1:18430 --pid "${pids[-1]}" --counts "$watchers"
-stop_all
+for what in "${turns[@]}"; do
+  found "$what" 1
+  "$fan" watchers --on "$what" --server "$servers" --pid "${pids[-1]}" --counts "$watchers" | tee -a "$work/watchers.txt"
+  stop_all
+done
+sed -E 's/^([a-z]+) watchers +([0-9]+).*one of them p50 +([0-9.]+).*/\1|write to event, \2 watchers, p50|\3/' "$work/watchers.txt" | ratios
+ulimit -n "$(ulimit -Hn)"
+for streams in 500 1; do
+  for count in ${nodes//,/ }; do
+    found fairlead 1
+    "$fan" nodes --server "$servers" --pid "${pids[-1]}" --counts "$count" --streams "$streams"
+    stop_all
+  done
+done
 
 echo "== endpoint change, one server and one agent in a network namespace, $(iptables --version), $(nft --version)"
 for size in $sizes; do
@@ -121,6 +144,8 @@ ip -n "$netns" link set lo up
 for a in 10.244.0.1 10.244.0.2; do ip -n "$netns" addr add "$a/32" dev lo; done
 ip -n "$netns" route add 10.96.0.0/12 dev lo src 10.244.0.1
 rm -rf "$work"/[ef][012]
+cluster=n1=127.0.0.1:17401,n2=127.0.0.1:17411,n3=127.0.0.1:17421
+etcds=e0=http://127.0.0.1:18401,e1=http://127.0.0.1:18411,e2=http://127.0.0.1:18421
 for i in 0 1 2; do server_e "$i"; done
 for i in 0 1 2; do server_f "$i"; done
 wait_for "${inside[@]}" curl -sf http://127.0.0.1:18400/health
@@ -151,20 +176,18 @@ stop_all
 
 echo "== a cluster in one server: memory, disk, and time from a start after kill -9 to the first read"
 held() { awk '/^VmRSS/ {printf "%.0f MiB", $2 / 1024}' "/proc/${pids[-1]}/status"; }
-cluster=n1=127.0.0.1:17401 etcds=e0=http://127.0.0.1:18401
 for counts in $filled; do
   services=${counts%:*} pods=${counts#*:}
   for what in fairlead etcd; do
-    if [ "$what" = fairlead ]; then at=127.0.0.1:17400; up=("$fairlead" --insecure --server "$at" get ns default); else at=127.0.0.1:18400; up=(curl -sf "http://$at/health"); fi
-    rm -rf "$work"/[ef]0
-    "server_${what:0:1}" 0
-    wait_for "${up[@]}"
-    "$size" --on "$what" --server "$at" fill --services "$services" --pods "$pods" > /dev/null
+    found "$what" 1
+    "$size" --on "$what" --server "$servers" fill --services "$services" --pods "$pods" > /dev/null
     before=$(held)
+    sleep 15
+    before+=" (15 s later $(held))"
     kill -9 "${pids[-1]}"
     wait "${pids[-1]}" 2> /dev/null || true
     "server_${what:0:1}" 0
-    took=$("$size" --on "$what" --server "$at" ready --pods "$pods")
+    took=$("$size" --on "$what" --server "$servers" ready --pods "$pods")
     printf '%-9s %6d services, %6d pods: %s, %s on disk; started again, it answers after %s ms, with %s\n' \
       "$what" "$services" "$pods" "$before" "$(du -sh "$work/${what:0:1}0" | cut -f1)" "$took" "$(held)"
     stop_all

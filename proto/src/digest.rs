@@ -32,13 +32,14 @@ impl SetDigest {
     /// The digest as 32 bytes.
     #[must_use]
     pub fn to_bytes(self) -> Vec<u8> {
-        self.0.iter().flat_map(|lane| lane.to_be_bytes()).collect()
+        self.0.map(u64::to_be_bytes).as_flattened().to_vec()
     }
 
     /// The digest as 64 hex digits.
     #[must_use]
     pub fn to_hex(self) -> String {
-        self.0.iter().map(|lane| format!("{lane:016x}")).collect()
+        let [a, b, c, d] = self.0;
+        format!("{a:016x}{b:016x}{c:016x}{d:016x}")
     }
 }
 

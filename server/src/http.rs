@@ -51,7 +51,7 @@ impl Limits {
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Bytes of a request's head.
 const MAX_BUFFER: usize = 64 * 1024;
-const MAX_HEADERS: u32 = 16 * 1024;
+pub(crate) const MAX_HEADERS: u32 = 16 * 1024;
 /// A member that can't give a linearizable read within this is not ready.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -52,7 +52,7 @@ pub const METRICS: &[Metric] = &[
     counter("fairlead_api_failed_handshakes_total", "Connections to any port without a proper TLS handshake."),
     counter(
         "fairlead_api_replaced_connections_total",
-        "Idle connections of an HTTP port that made room for others, as it has as many as it takes.",
+        "Idle connections of a port that made room for others, as it has as many as it takes.",
     ),
     counter("fairlead_api_untaken_answers_total", "Large answers that their clients did not take in time."),
     counters("fairlead_api_writes_total", "Writes that were decided, by whether they were rejected."),
@@ -70,6 +70,15 @@ pub const METRICS: &[Metric] = &[
     counter("fairlead_dns_stale_reads_total", "DNS: batches answered from a view that no quorum confirmed."),
     gauge("fairlead_dns_snapshot_age_seconds", "DNS: age of the view that answers come from."),
 ];
+
+/// A metric that is moved for each write, event or delta: it is looked up once.
+macro_rules! kept {
+    ($kind:ident = $found:expr) => {{
+        static KEPT: std::sync::LazyLock<::metrics::$kind> = std::sync::LazyLock::new(|| $found);
+        &*KEPT
+    }};
+}
+pub(crate) use kept;
 
 /// Sets the gauges.
 pub fn sample((consensus, nodes): (&Consensus, &Nodes), limits: Limits, keeper: Option<&Keeper>) {

@@ -9,7 +9,7 @@ use crate::api::guard::Guard;
 use crate::api::maintenance::{self, MaintenanceService};
 use crate::api::members::MembersService;
 use crate::api::objects::ObjectsService;
-use crate::api::served::Served;
+use crate::api::served::{MAX_REQUEST, Served};
 use crate::api::workloads::WorkloadsService;
 use crate::audit::Audit;
 use crate::config::Config;
@@ -17,7 +17,8 @@ use crate::controller::{apiservers, audit, events, lease, version};
 use crate::discover::{self, Discovery};
 use crate::dns;
 use crate::error::ServerError;
-use crate::http::{self, KEEPALIVE, Limits, RenderMetrics};
+use crate::grpc;
+use crate::http::{self, Limits, RenderMetrics};
 use crate::kube::Kube;
 use crate::machine::MACHINE_VERSION;
 use crate::metrics;
@@ -51,19 +52,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use tower::Layer as _;
 
-/// Largest request of a client, bytes (as kube-apiserver's limit).
-const MAX_REQUEST: usize = 4 * 1024 * 1024;
 /// Largest request about who may do what, bytes: it comes from anybody.
 const MAX_ACCESS: usize = 64 * 1024;
-/// Streams of one connection at once.
-const MAX_STREAMS: u32 = 1_024;
-/// Bytes of a request's headers.
-const MAX_HEADERS: u32 = 16 * 1024;
-/// Streams of one connection that were reset before they were looked at.
-const MAX_RESETS: usize = 20;
-const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 const DRAIN: Duration = Duration::from_secs(5);
 /// The same of a member that failed: calls under way would wait for a leader that only its restart may bring.
 const DRAIN_FAILED: Duration = Duration::from_millis(250);
@@ -135,8 +127,9 @@ async fn serve(
     };
     let api = kubernetes(&objects, (&consensus, &nodes), &serving);
     let routes = grpc_routes((objects, access, members, maintenance), &consensus, (&nodes, &sessions)).await?;
-    let guard = Guard::new(consensus.clone(), secured.audit.clone());
-    tasks.spawn("grpc", serve_grpc((listeners.grpc, secured.security()), (routes, guard), serving.clone()));
+    let routes = Tracer { begins: true }.layer(Guard::new(consensus.clone(), secured.audit.clone()).layer(routes));
+    let clients = connections(listeners.grpc, secured.security());
+    tasks.spawn_quiet("grpc", grpc::serve(clients, (routes, grpc::Limits::CLIENTS), serving.clone()));
     let https = secured.http(listeners.https, config.listen_https)?;
     tasks.spawn("https", http::serve(https, api, serving.clone()));
     let metrics = scraped((&config, &secured), &consensus, &nodes);
@@ -406,12 +399,12 @@ async fn grpc_routes(
     (objects, access, members, maintenance): (ObjectsService, AccessService, MembersService, MaintenanceService),
     consensus: &Consensus,
     nodes: (&Arc<Nodes>, &Arc<Sessions>),
-) -> Result<tonic::service::Routes, ServerError> {
+) -> Result<Served, ServerError> {
     let (nodes, sessions) = nodes;
     let cluster = ClusterService::new(consensus.clone(), nodes.clone(), sessions.clone());
     let sync = NodeSyncService(sessions.clone());
     let (health, health_service) = tonic_health::server::health_reporter();
-    health.set_serving::<Served>().await;
+    health.set_serving::<ObjectsServer<ObjectsService>>().await;
     health.set_serving::<NodeSyncService>().await;
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(fairlead_proto::DESCRIPTORS)
@@ -420,7 +413,7 @@ async fn grpc_routes(
     let workloads = WorkloadsServer::new(WorkloadsService::of(&objects)).max_decoding_message_size(MAX_REQUEST);
     let others = ObjectsServer::new(objects.clone());
     let others = others.max_decoding_message_size(MAX_REQUEST).max_encoding_message_size(MAX_MESSAGE);
-    Ok(tonic::service::Routes::new(Served::new(objects, others))
+    let others = tonic::service::Routes::new(others)
         .add_service(ClusterServer::new(cluster).max_encoding_message_size(MAX_MESSAGE))
         .add_service(sync)
         .add_service(workloads)
@@ -429,28 +422,8 @@ async fn grpc_routes(
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ACCESS))
         .add_service(MembersServer::new(members).max_decoding_message_size(MAX_ACCESS))
         .add_service(health_service)
-        .add_service(reflection))
-}
-
-async fn serve_grpc(
-    (listener, security): (Port, Security),
-    (routes, guard): (tonic::service::Routes, Guard),
-    cancel: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    tonic::transport::Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .max_concurrent_streams(MAX_STREAMS)
-        .http2_max_header_list_size(MAX_HEADERS)
-        // A client that opens and resets streams as fast as it can (CVE-2023-44487) is cut off.
-        .http2_max_pending_accept_reset_streams(Some(MAX_RESETS))
-        .layer(Tracer { begins: true })
-        .layer(guard)
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(connections(listener, security), cancel.cancelled_owned())
-        .await
+        .add_service(reflection);
+    Ok(Served::new(objects, others.prepare()))
 }
 
 /// Serves DNS. Until the answer is told who this member is, every question fails, at once: a client then asks another server.

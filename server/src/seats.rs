@@ -1,4 +1,4 @@
-//! The connections of an HTTP port. Where there are as many as it takes, the oldest without a request under way makes room: nobody
+//! The connections of a port. Where there are as many as it takes, the oldest without a request under way makes room: nobody
 //! who connects and says nothing keeps others out.
 
 use axum::body::Body;
@@ -9,17 +9,21 @@ use http_body_util::BodyExt as _;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+
+/// Where all are busy, one may be idle after this time.
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
 /// How many requests of one connection are under way.
 pub type Requests = Arc<AtomicUsize>;
 
 /// One of them, until its answer is taken.
-struct UnderWay(Requests);
+pub(crate) struct UnderWay(Requests);
 
 impl UnderWay {
-    fn new(requests: Requests) -> Self {
+    pub(crate) fn new(requests: Requests) -> Self {
         requests.fetch_add(1, Ordering::Relaxed);
         Self(requests)
     }
@@ -69,7 +73,7 @@ impl Seats {
             if let Some(seat) = self.try_take() {
                 return seat;
             }
-            left.await;
+            let _ = tokio::time::timeout(LOOK_AGAIN, left).await;
         }
     }
 
@@ -140,5 +144,18 @@ mod tests {
         assert!(seats.try_take().is_none() && first.wanted.is_cancelled());
         drop(first);
         assert!(seats.try_take().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_becomes_idle_makes_room_for_who_waits_already() {
+        let seats = Seats::new(1);
+        let seat = seats.take().await;
+        let busy = UnderWay::new(seat.requests.clone());
+        tokio::spawn(async move {
+            drop(busy);
+            seat.wanted.cancelled().await;
+            drop(seat);
+        });
+        tokio::time::timeout(2 * LOOK_AGAIN, seats.take()).await.unwrap();
     }
 }

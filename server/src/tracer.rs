@@ -4,10 +4,11 @@
 //! their own talk never begins one.
 
 use fairlead_proto::trace;
-use std::pin::Pin;
+use futures::future::Either;
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tower::{Layer, Service};
+use tracing::instrument::Instrumented;
 use tracing::{Instrument as _, Span};
 
 /// Puts a [`Spanned`] around services.
@@ -32,26 +33,22 @@ impl<S> Layer<S> for Tracer {
     }
 }
 
-type Answer<E> = Pin<Box<dyn Future<Output = Result<http::Response<Body>, E>> + Send>>;
-
 impl<S> Service<http::Request<Body>> for Spanned<S>
 where
     S: Service<http::Request<Body>, Response = http::Response<Body>>,
-    S::Future: Send + 'static,
-    S::Error: Send + 'static,
 {
     type Response = http::Response<Body>;
     type Error = S::Error;
-    type Future = Answer<S::Error>;
+    type Future = Either<Instrumented<S::Future>, S::Future>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(cx)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Answer<S::Error> {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         match span(&request, self.begins) {
-            Some(span) => Box::pin(span.in_scope(|| self.inner.call(request)).instrument(span)),
-            None => Box::pin(self.inner.call(request)),
+            Some(span) => Either::Left(span.in_scope(|| self.inner.call(request)).instrument(span)),
+            None => Either::Right(self.inner.call(request)),
         }
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 5] = ["proto", "server", "agent", "cli", "jepsen"];
 
 /// Files and folders of synchronous functions without IO, clock, randomness or unordered maps.
-const PURE: [&str; 59] = [
+const PURE: [&str; 60] = [
     "jepsen/src/edn.rs",
     "jepsen/src/history.rs",
     "jepsen/src/random.rs",
@@ -29,6 +29,7 @@ const PURE: [&str; 59] = [
     "server/src/sync/delta.rs",
     "server/src/sync/item.rs",
     "server/src/sync/stamped.rs",
+    "server/src/watch/dense.rs",
     "server/src/watch/history.rs",
     "server/src/storage/keys.rs",
     "server/src/kube/accept.rs",

@@ -1,4 +1,5 @@
 //! etcd's API, as far as the load programs use it.
+#![allow(dead_code, reason = "each program uses a part")]
 
 use tonic::client::Grpc;
 use tonic::transport::Channel;

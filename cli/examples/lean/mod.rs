@@ -1,14 +1,22 @@
 //! gRPC calls, and answers to them, with no more than HTTP/2 needs for them. tonic's client takes as much time for a call as a server does: on a small machine,
 //! where both share the processor, it would be what is measured.
+#![allow(dead_code, reason = "each program uses a part")]
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use fairlead_proto::v1::{Input, ObjectMeta, Service, ServicePort, ServiceSpec, input};
+use fairlead_server::grpc::call::Pieces;
+use fairlead_server::grpc::cork::{Corked, corked};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
-use h2::{RecvStream, server};
+use h2::{RecvStream, SendStream, server};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use std::future::poll_fn;
 use tokio::net::{TcpListener, TcpStream};
+use tonic::Status;
+
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// More than all answers that are under way.
 const WINDOW: u32 = 16 << 20;
@@ -37,8 +45,9 @@ impl Line {
         stream.set_nodelay(true)?;
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
+        let (stream, cork) = corked(stream);
         let (requests, connection) = builder.handshake(stream).await?;
-        tokio::spawn(connection);
+        tokio::spawn(async move { cork.around(connection).await });
         Ok(Self { requests, server: server.to_owned() })
     }
 
@@ -56,29 +65,100 @@ impl Line {
 }
 
 impl Call {
-    /// Asks, and waits for the whole answer, of which only the status is read.
+    /// Asks, and waits for the whole answer, which isn't decoded.
     ///
     /// # Errors
     /// The server's, or the connection's.
-    pub async fn ask(&mut self, message: &impl prost::Message) -> anyhow::Result<()> {
-        let length = message.encoded_len();
-        let mut bytes = BytesMut::with_capacity(5 + length);
-        bytes.put_u8(0);
-        bytes.put_u32(u32::try_from(length)?);
-        message.encode(&mut bytes)?;
+    pub async fn ask(&mut self, message: &impl prost::Message) -> anyhow::Result<Bytes> {
+        let mut talk = self.begin(message, true).await?;
+        let answer = talk.hear().await?.context("no answer")?;
+        ensure!(talk.hear().await?.is_none(), "two answers");
+        Ok(answer)
+    }
+
+    /// Says the first message of a call, which may be the last.
+    ///
+    /// # Errors
+    /// The server's, or the connection's.
+    pub async fn begin(&mut self, message: &impl prost::Message, is_last: bool) -> anyhow::Result<Talk> {
         poll_fn(|cx| self.requests.poll_ready(cx)).await?;
-        let (answer, mut body) = self.requests.send_request(self.head.clone(), false)?;
-        body.send_data(bytes.freeze(), true)?;
-        let (head, mut answer) = answer.await?.into_parts();
-        while let Some(part) = answer.data().await {
-            answer.flow_control().release_capacity(part?.len())?;
+        let (answer, mut up) = self.requests.send_request(self.head.clone(), false)?;
+        up.send_data(framed(message)?, is_last)?;
+        let (head, down) = answer.await?.into_parts();
+        if head.headers.contains_key(Status::GRPC_STATUS) {
+            check(&head.headers)?;
         }
-        let end = answer.trailers().await?.unwrap_or(head.headers);
-        match end.get("grpc-status").map(http::HeaderValue::as_bytes) {
-            Some(b"0") => Ok(()),
-            code => bail!("status {:?}: {:?}", code.map(String::from_utf8_lossy), end.get("grpc-message")),
+        Ok(Talk { up, down, pieces: Pieces::new(fairlead_proto::MAX_MESSAGE) })
+    }
+}
+
+/// A call under way.
+pub struct Talk {
+    up: SendStream<Bytes>,
+    down: RecvStream,
+    pieces: Pieces,
+}
+
+impl Talk {
+    /// Says another message.
+    ///
+    /// # Errors
+    /// The connection's.
+    pub fn say(&mut self, message: &impl prost::Message) -> anyhow::Result<()> {
+        Ok(self.up.send_data(framed(message)?, false)?)
+    }
+
+    /// The server's next message; `None`: it has ended well.
+    ///
+    /// # Errors
+    /// The server's, or the connection's.
+    pub async fn hear(&mut self) -> anyhow::Result<Option<Bytes>> {
+        loop {
+            if let Some(message) = self.pieces.message()? {
+                return Ok(Some(message));
+            }
+            let Some(piece) = self.down.data().await.transpose()? else {
+                return check(&self.down.trailers().await?.context("no status")?).map(|()| None);
+            };
+            self.down.flow_control().release_capacity(piece.len())?;
+            self.pieces.add(piece);
         }
     }
+}
+
+fn framed(message: &impl prost::Message) -> anyhow::Result<Bytes> {
+    let length = message.encoded_len();
+    let mut bytes = Vec::with_capacity(5 + length);
+    bytes.put_u8(0);
+    bytes.put_u32(u32::try_from(length)?);
+    message.encode_raw(&mut bytes);
+    Ok(bytes.into())
+}
+
+fn check(end: &HeaderMap) -> anyhow::Result<()> {
+    match end.get(Status::GRPC_STATUS).map(HeaderValue::as_bytes) {
+        Some(b"0") => Ok(()),
+        code => bail!("status {:?}: {:?}", code.map(String::from_utf8_lossy), end.get("grpc-message")),
+    }
+}
+
+/// A payload of about the size of a Service object.
+pub fn payload(round: u64) -> String {
+    "0".repeat(380) + &format!("{round:020}")
+}
+
+/// A service with that payload, as a program writes it: a message, as etcd gets one.
+pub fn service(name: &str, round: u64) -> Option<Input> {
+    let metadata = ObjectMeta {
+        name: name.into(),
+        namespace: "default".into(),
+        annotations: [("load".into(), payload(round))].into(),
+        ..ObjectMeta::default()
+    };
+    let ports = vec![ServicePort { port: 80, ..ServicePort::default() }];
+    let spec = Some(ServiceSpec { ports, ..ServiceSpec::default() });
+    let service = Service { metadata: Some(metadata), spec, ..Service::default() };
+    Some(Input { form: Some(input::Form::Object(service.into())) })
 }
 
 /// Answers every call that comes in with the same bytes, and does nothing else: no store is faster than that.
@@ -93,12 +173,13 @@ pub async fn answer_all(listener: TcpListener, bytes: u32) -> anyhow::Result<()>
     let message = message.freeze();
     loop {
         let (stream, _) = listener.accept().await?;
-        tokio::spawn(serve(stream, message.clone()));
+        stream.set_nodelay(true)?;
+        let ((stream, cork), message) = (corked(stream), message.clone());
+        tokio::spawn(async move { cork.around(serve(stream, message)).await });
     }
 }
 
-async fn serve(stream: TcpStream, message: Bytes) -> anyhow::Result<()> {
-    stream.set_nodelay(true)?;
+async fn serve(stream: Corked<TcpStream>, message: Bytes) -> anyhow::Result<()> {
     let mut builder = server::Builder::new();
     builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW);
     let mut connection = builder.handshake(stream).await?;

@@ -17,10 +17,10 @@ pub fn parse_ip(text: &str) -> Option<IpAddr> {
 }
 
 /// Checks an address.
-pub fn check(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<IpAddr> {
+pub fn check(field: &(impl ToString + ?Sized), text: &str, problems: &mut Vec<Invalid>) -> Option<IpAddr> {
     let address = parse_ip(text);
     if address.is_none() {
-        problems.push(Invalid::invalid(field, text, NOT_AN_IP));
+        problems.push(Invalid::invalid(field.to_string(), text, NOT_AN_IP));
     }
     address
 }

@@ -150,23 +150,23 @@ fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
     let (mut names_seen, mut ports_seen, mut node_ports_seen) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in spec.ports.iter().enumerate() {
-        let field = format!("spec.ports[{index}]");
-        validate_port(&field, (port, spec), problems);
+        let field = format_args!("spec.ports[{index}]");
+        validate_port(field, (port, spec), problems);
         if !port.name.is_empty() && !names_seen.insert(&port.name) {
             problems.push(Invalid::duplicate(format!("{field}.name"), &port.name));
         }
         if !ports_seen.insert((&port.protocol, port.port)) {
             let shown = format!("{{\"protocol\":{:?},\"port\":{}}}", port.protocol, port.port);
-            problems.push(Invalid::duplicate(&field, Shown(shown)));
+            problems.push(Invalid::duplicate(field.to_string(), Shown(shown)));
         }
         if port.node_port != 0 && !node_ports_seen.insert((&port.protocol, port.node_port)) {
             let shown = format!("{{\"protocol\":{:?},\"nodePort\":{}}}", port.protocol, port.node_port);
-            problems.push(Invalid::duplicate(&field, Shown(shown)));
+            problems.push(Invalid::duplicate(field.to_string(), Shown(shown)));
         }
     }
 }
 
-fn validate_port(field: &str, of: (&ServicePort, &ServiceSpec), problems: &mut Vec<Invalid>) {
+fn validate_port(field: std::fmt::Arguments<'_>, of: (&ServicePort, &ServiceSpec), problems: &mut Vec<Invalid>) {
     let (port, spec) = of;
     if port.name.is_empty() {
         if spec.ports.len() > 1 {
@@ -251,7 +251,7 @@ fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
     let mut families = BTreeSet::new();
     for (index, address) in ips.into_iter().enumerate().filter(|(_, address)| !address.is_empty()) {
-        let field = format!("spec.clusterIPs[{index}]");
+        let field = format_args!("spec.clusterIPs[{index}]");
         if address == "None" {
             if index > 0 || spec.cluster_ips.len() > 1 {
                 problems.push(Invalid::invalid(
@@ -281,12 +281,12 @@ fn validate_families(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
     let mut seen = BTreeSet::new();
     for (index, family) in spec.ip_families.iter().enumerate() {
-        let field = format!("spec.ipFamilies[{index}]");
+        let field = || format!("spec.ipFamilies[{index}]");
         if family != "IPv4" && family != "IPv6" {
-            problems.push(Invalid::not_supported(&field, family, &["IPv4", "IPv6"]));
+            problems.push(Invalid::not_supported(field(), family, &["IPv4", "IPv6"]));
         }
         if !seen.insert(family) {
-            problems.push(Invalid::duplicate(&field, family));
+            problems.push(Invalid::duplicate(field(), family));
         }
     }
     for (index, (address, family)) in spec.cluster_ips.iter().zip(&spec.ip_families).enumerate() {

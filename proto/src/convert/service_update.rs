@@ -41,13 +41,10 @@ fn one_address(new: &mut ServiceSpec, old: &ServiceSpec) {
 }
 
 fn cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    let addresses = |spec: &ServiceSpec| {
-        if spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty() {
-            vec![spec.cluster_ip.clone()]
-        } else {
-            spec.cluster_ips.clone()
-        }
-    };
+    fn addresses(spec: &ServiceSpec) -> &[String] {
+        let has_one = spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty();
+        if has_one { std::slice::from_ref(&spec.cluster_ip) } else { &spec.cluster_ips }
+    }
     let (new_ips, old_ips) = (addresses(new), addresses(old));
     let (Some(first), Some(old_first)) = (new_ips.first(), old_ips.first()) else { return };
     if first != old_first {

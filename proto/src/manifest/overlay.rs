@@ -48,6 +48,9 @@ pub fn canonical(value: Value) -> Value {
 /// An overlay's text with one of its fields (`status`, say) as another overlay has it. What is no overlay counts as empty.
 #[must_use]
 pub fn with_part_of(overlay: &str, other: &str, part: &str) -> String {
+    if overlay.is_empty() && other.is_empty() {
+        return String::new();
+    }
     let read = |text: &str| match serde_json::from_str(text) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),

@@ -1,12 +1,11 @@
 //! Answers about one object. It is sent as the state and the log have it: encoded, and decoded only for who looks into it.
 
-use crate::api::framed::Framed;
 use crate::api::status;
+use crate::grpc::framed::Framed;
 use bytes::Bytes;
 use fairlead_proto::internal::v1::Outcome;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Object, ObjectResponse};
-use fairlead_proto::wire::begin_field;
 use prost::Message as _;
 use std::sync::Arc;
 use tonic::Status;
@@ -61,11 +60,7 @@ impl ObjectAnswer {
     /// The same as it goes over the wire.
     #[must_use]
     pub fn framed(self) -> Framed {
-        let mut head = Vec::with_capacity(8);
-        if !self.object.is_empty() {
-            begin_field(OBJECT, self.object.len(), &mut head);
-        }
-        Framed::new(&[head.into(), self.object, self.rest.encode_to_vec().into()])
+        Framed::with_field((OBJECT, &self.object), &self.rest)
     }
 }
 

@@ -237,7 +237,7 @@ fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
 
 /// What the kernels of the nodes connected to this server hold.
 pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
-    let wanted = sessions.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
+    let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
     let asked = wanted.map(|node| async move {
         let query = DataplaneQuery {
             query_id: 0,
@@ -247,7 +247,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             trace: request.trace.clone(),
             reach: request.reach.clone(),
         };
-        let answer = sessions.dataplane(&node, query).await;
+        let answer = sessions.links.dataplane(&node, query).await;
         NodeDataplane { node, answer }
     });
     futures::future::join_all(asked).await

@@ -10,8 +10,10 @@ use crate::pki::listener::Caller;
 use crate::raft::Consensus;
 use fairlead_proto::v1::Problem;
 use http_body::{Body as _, Frame};
+use metrics::{Counter, Histogram};
+use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tonic::body::Body;
@@ -172,9 +174,18 @@ fn turned_away(refused: &Status) -> http::Response<Body> {
 
 /// Counts a call. What fails later, in a stream, is not known here.
 fn count(rpc: &'static str, answer: &http::Response<Body>, took: Duration) {
-    let code = answer.headers().get("grpc-status").and_then(|code| code.to_str().ok()).unwrap_or("0");
-    metrics::counter!("fairlead_api_requests_total", "rpc" => rpc, "code" => code.to_owned()).increment(1);
-    metrics::histogram!("fairlead_api_request_seconds", "rpc" => rpc).record(took.as_secs_f64());
+    /// Of calls that were answered, by RPC: to find a metric by its labels costs more than to move it.
+    static ANSWERED: Mutex<BTreeMap<&str, (Counter, Histogram)>> = Mutex::new(BTreeMap::new());
+    let of = |code: &str| {
+        let calls = metrics::counter!("fairlead_api_requests_total", "rpc" => rpc, "code" => code.to_owned());
+        (calls, metrics::histogram!("fairlead_api_request_seconds", "rpc" => rpc))
+    };
+    let (calls, times) = match answer.headers().get(Status::GRPC_STATUS).and_then(|code| code.to_str().ok()) {
+        Some(code) => of(code),
+        None => ANSWERED.lock().unwrap_or_else(PoisonError::into_inner).entry(rpc).or_insert_with(|| of("0")).clone(),
+    };
+    calls.increment(1);
+    times.record(took.as_secs_f64());
 }
 
 /// Who asks has as many requests under way as it gets.

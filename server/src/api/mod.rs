@@ -1,5 +1,5 @@
 //! The gRPC face: `objects` (reading, writing, watching), `cluster` (status, programmed, data planes), `admit` (pure
-//! admission), `served` (how clients get the objects), `framed` (answers that are encoded once) and `status` (the one table of errors).
+//! admission), `served` (how clients get the objects) and `status` (the one table of errors).
 
 pub mod access;
 pub mod admit;
@@ -11,7 +11,6 @@ mod bootstrap;
 pub mod busy;
 mod claims;
 pub mod cluster;
-pub mod framed;
 pub mod guard;
 pub mod list;
 pub mod maintenance;

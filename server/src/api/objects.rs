@@ -11,9 +11,11 @@ use crate::api::status::{self, refused, unlisted};
 use crate::api::turns::{Turn, Turns};
 use crate::audit::Audit;
 use crate::machine::{Snapshot, apply};
+use crate::metrics::kept;
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::upkeep::space::Space;
+use crate::watch::stream::STREAM_BUFFER;
 use crate::write::{Writer, now_ms, stamp};
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put};
@@ -33,6 +35,7 @@ use rand::Rng as _;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
@@ -161,8 +164,11 @@ impl ObjectsService {
             let done = self.writer.propose_for(who, request_id, command).await;
             done.map_err(|error| status::not_decided(&error))?
         };
-        metrics::counter!("fairlead_api_writes_total", "rejected" => outcome.rejection.is_some().to_string())
-            .increment(1);
+        let writes = match outcome.rejection {
+            Some(_) => kept!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "true")),
+            None => kept!(Counter = metrics::counter!("fairlead_api_writes_total", "rejected" => "false")),
+        };
+        writes.increment(1);
         Ok(outcome)
     }
 
@@ -426,8 +432,10 @@ impl objects_server::Objects for ObjectsService {
     /// For who calls it in this process. As [`told`].
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let who = caller(&request);
-        let answers = ReceiverStream::new(self.watch_for(&who, request.into_inner()).await?);
-        Ok(Response::new(answers.map(|answer| answer?.message()).boxed()))
+        let (to, answers) = mpsc::channel(STREAM_BUFFER);
+        let (watcher, lost) = self.watch_for(&who, request.into_inner(), to).await?;
+        tokio::spawn(watcher.run(self.consensus.subscribe(), lost, self.cancel.clone()));
+        Ok(Response::new(ReceiverStream::new(answers).map(|answer| answer?.message()).boxed()))
     }
 }
 

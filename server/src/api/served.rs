@@ -1,60 +1,58 @@
 //! The service `Objects` as clients get it: what is asked for most is answered with what is encoded already, events once for
 //! however many watch, and lists are made where they hold up nobody, so that it is known how much waits for their clients.
-//! tonic's own server answers all other methods.
+//! tonic's own servers answer all other methods and services.
 
 use crate::api::answer::ObjectAnswer;
 use crate::api::authz::Verb;
-use crate::api::framed::{self, Answers, Framed};
-use crate::api::guard::caller;
 use crate::api::objects::{ObjectsService, known_key};
 use crate::api::status::{self, refused};
 use crate::api::{admit, past};
+use crate::grpc::call::Call;
+use crate::grpc::framed::{self, Framed, Sends};
+use crate::grpc::stream::Outlet;
 use crate::pki::Identity;
 use fairlead_proto::simulation::aside;
-use fairlead_proto::v1::objects_server::{ObjectsServer, SERVICE_NAME};
 use fairlead_proto::v1::{ApplyRequest, CreateRequest, GetRequest, ListRequest, UpdateRequest, WatchRequest};
 use prost::Message as _;
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll};
+use tonic::Status;
 use tonic::body::Body;
-use tonic::server::NamedService;
-use tonic::{Request, Status, Streaming};
+use tonic::service::Routes;
 use tower::Service;
 
-/// Longest request, bytes.
-const MAX_REQUEST: usize = 4 * 1024 * 1024;
+/// Largest request of a client, bytes (as kube-apiserver's limit).
+pub const MAX_REQUEST: usize = 4 * 1024 * 1024;
 
 /// The service.
 #[derive(Clone)]
 pub struct Served {
-    objects: ObjectsService,
-    others: ObjectsServer<ObjectsService>,
+    objects: Arc<ObjectsService>,
+    others: Routes,
 }
 
 impl Served {
-    /// Takes the most frequent methods from a server of this service.
+    /// Takes the most frequent methods from the servers of a port.
     #[must_use]
-    pub fn new(objects: ObjectsService, others: ObjectsServer<ObjectsService>) -> Self {
-        Self { objects, others }
+    pub fn new(objects: ObjectsService, others: Routes) -> Self {
+        Self { objects: Arc::new(objects), others }
     }
-}
-
-impl NamedService for Served {
-    const NAME: &'static str = SERVICE_NAME;
 }
 
 /// Answers a call about one object by a method of the service.
 macro_rules! one {
-    ($objects:ident . $method:ident, $request:ident) => {
+    ($objects:ident . $method:ident, $request:ident) => {{
+        let mut call = Call::new($request, MAX_REQUEST);
         Box::pin(async move {
-            let answer = |request: Request<_>| async move {
-                let who = caller(&request);
-                $objects.$method(&who, request.into_inner()).await.map(|answer| answer.framed())
+            let answer = match call.only().await {
+                Ok(asked) => $objects.$method(&call.who, asked).await,
+                Err(refused) => Err(refused),
             };
-            Ok(framed::one($request, MAX_REQUEST, answer).await)
+            Ok(framed::one(answer.map(ObjectAnswer::framed)))
         })
-    };
+    }};
 }
 
 impl Service<http::Request<Body>> for Served {
@@ -76,25 +74,26 @@ impl Service<http::Request<Body>> for Served {
             "/fairlead.v1.Objects/Delete" => one!(objects.delete_for, request),
             "/fairlead.v1.Objects/Watch" => {
                 Box::pin(
-                    async move { Ok(framed::streaming(request, MAX_REQUEST, |request| watch(objects, request)).await) },
+                    async move { Ok(framed::many(|to| watch(objects, Call::new(request, MAX_REQUEST), to)).await) },
                 )
             }
             "/fairlead.v1.Objects/List" => {
-                Box::pin(async move { Ok(framed::one(request, MAX_REQUEST, |request| list(objects, request)).await) })
+                Box::pin(async move { Ok(framed::one(list(&objects, Call::new(request, MAX_REQUEST)).await)) })
             }
-            _ => self.others.call(request),
+            _ => Box::pin(self.others.call(request)),
         }
     }
 }
 
-async fn watch(objects: ObjectsService, request: Request<Streaming<WatchRequest>>) -> Result<Answers, Status> {
-    let who = caller(&request);
-    let asked = request.into_inner().message().await?;
-    objects.watch_for(&who, asked.ok_or_else(|| Status::invalid_argument("a watch needs a request"))?).await
+async fn watch(objects: Arc<ObjectsService>, mut call: Call<WatchRequest>, to: Outlet) -> Result<Sends, Status> {
+    let asked = call.only().await?;
+    let (watcher, lost) = objects.watch_for(&call.who, asked, to).await?;
+    Ok(Box::pin(async move { watcher.follow(objects.consensus.subscribe(), lost, &objects.cancel).await }))
 }
 
-async fn list(objects: ObjectsService, request: Request<ListRequest>) -> Result<Framed, Status> {
-    let (listed, _turn) = objects.listed(&caller(&request), request.into_inner()).await?;
+async fn list(objects: &ObjectsService, mut call: Call<ListRequest>) -> Result<Framed, Status> {
+    let asked = call.only().await?;
+    let (listed, _turn) = objects.listed(&call.who, asked).await?;
     aside(move || Framed::of(&listed)).await.map_err(|error| Status::internal(error.to_string()))
 }
 

@@ -1,19 +1,18 @@
 //! Beginning a watch, and ending it when its watcher may no longer read what it watches.
 
 use crate::api::authz::{self, Verb};
-use crate::api::framed::Answers;
 use crate::api::list::Selection;
 use crate::api::objects::{ObjectsService, place};
 use crate::api::past;
 use crate::api::status::{self, unlisted};
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::watch::stream::{STREAM_BUFFER, Watcher};
+use crate::watch::stream::Watcher;
 use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::WatchRequest;
+use futures::future::BoxFuture;
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tonic::Status;
 
 /// Between two looks at whether a watcher may still watch.
@@ -30,7 +29,13 @@ pub(crate) async fn lost(consensus: Consensus, who: Identity, watched: Key) -> S
 }
 
 impl ObjectsService {
-    pub(super) async fn watch_for(&self, who: &Identity, request: WatchRequest) -> Result<Answers, Status> {
+    /// A watcher for somebody, and what ends when that may watch no longer.
+    pub(super) async fn watch_for<T>(
+        &self,
+        who: &Identity,
+        request: WatchRequest,
+        to: T,
+    ) -> Result<(Watcher<Selection, T>, BoxFuture<'static, Status>), Status> {
         self.may(
             who,
             (Verb::Read, &Key::new(request.kind(), place(request.kind(), &request.namespace), &request.name)),
@@ -53,11 +58,8 @@ impl ObjectsService {
             }
         }
         selection.since = past::since(&self.consensus.local(), who, &request.namespace);
-        let (to, stream) = mpsc::channel(STREAM_BUFFER);
         let watched = Key::new(request.kind(), place(request.kind(), &request.namespace), &selection.name);
         let lost = lost(self.consensus.clone(), who.clone(), watched);
-        let watcher = Watcher { lens: selection, from, to };
-        tokio::spawn(watcher.run(self.consensus.subscribe(), lost, self.cancel.clone()));
-        Ok(stream)
+        Ok((Watcher { lens: selection, from, to }, Box::pin(lost)))
     }
 }

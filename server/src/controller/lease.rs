@@ -9,7 +9,7 @@ use crate::sync::board::{Board, Word};
 use crate::write::Writer;
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, command};
 use fairlead_proto::mutant::{self, Mutant};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -74,7 +74,7 @@ pub struct Judgement {
 /// Judges every unexpired lease. `leader_for`: how long this server has led; a node that it has never heard is silent
 /// for that long.
 #[must_use]
-pub fn judge(leases: &[LeaseEpoch], words: &BTreeMap<String, Word>, now: Instant, leader_for: Duration) -> Judgement {
+pub fn judge(leases: &[LeaseEpoch], words: &HashMap<String, Word>, now: Instant, leader_for: Duration) -> Judgement {
     let live: Vec<_> = leases.iter().filter(|lease| !lease.expired).collect();
     let silent_for = |part: f64| {
         let silent = live.iter().filter(move |lease| {
@@ -120,7 +120,7 @@ pub async fn run(consensus: Consensus, writer: Writer, nodes: (Arc<Board>, Arc<A
         let leases: Vec<LeaseEpoch> = consensus.local().state.leases().collect();
         let fresh = !mutant::is_on(Mutant::NoFreshGrace);
         let led_for = if fresh { now.saturating_duration_since(since) } else { Duration::MAX };
-        let judgement = judge(&leases, &board.words(), now, led_for);
+        let judgement = board.look(|words| judge(&leases, words, now, led_for));
         let alarm = (!judgement.frozen.is_empty()).then(|| {
             format!(
                 "{} of {} nodes fell silent at once: endpoint removal is frozen until most are heard again ({})",
@@ -181,7 +181,7 @@ mod tests {
                 .into_iter()
                 .zip(ages)
                 .map(|(node, age)| (node.to_owned(), heard(age, now)))
-                .collect::<BTreeMap<_, _>>()
+                .collect::<HashMap<_, _>>()
         };
         let one = judge(&leases, &words([1, 6, 1]), now, long);
         assert_eq!(one.expire.iter().map(|lease| lease.node.as_str()).collect::<Vec<_>>(), ["b"]);
@@ -196,9 +196,9 @@ mod tests {
     #[test]
     fn a_new_leader_gives_every_node_a_fresh_grace() {
         let now = Instant::now() + Duration::from_secs(1_000);
-        let words = BTreeMap::from([("a".to_owned(), heard(60, now))]);
+        let words = HashMap::from([("a".to_owned(), heard(60, now))]);
         assert_eq!(judge(&[lease("a")], &words, now, Duration::from_secs(4)), Judgement::default());
-        assert_eq!(judge(&[lease("a")], &BTreeMap::new(), now, Duration::from_secs(4)), Judgement::default());
-        assert_eq!(judge(&[lease("a")], &BTreeMap::new(), now, Duration::from_secs(6)).expire.len(), 1, "never heard");
+        assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(4)), Judgement::default());
+        assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(6)).expire.len(), 1, "never heard");
     }
 }

@@ -122,14 +122,15 @@ fn weight(metadata: &ObjectMeta) -> Option<u32> {
 
 /// Metadata that a derived record takes from its service.
 pub(super) fn metadata(service: &Service) -> ObjectMeta {
-    let of = service.metadata.clone().unwrap_or_default();
-    let mut labels = of.labels;
+    let none = ObjectMeta::default();
+    let of = service.metadata.as_ref().unwrap_or(&none);
+    let mut labels = of.labels.clone();
     if service.spec.as_ref().is_some_and(|spec| spec.cluster_ip == "None") {
         labels.insert(HEADLESS_LABEL.to_owned(), String::new());
     } else {
         labels.remove(HEADLESS_LABEL);
     }
-    ObjectMeta { name: of.name, namespace: of.namespace, labels, ..ObjectMeta::default() }
+    ObjectMeta { name: of.name.clone(), namespace: of.namespace.clone(), labels, ..ObjectMeta::default() }
 }
 
 /// The node that a pod is bound to, whether or not it exists.

@@ -247,7 +247,8 @@ impl<'a> Draft<'a> {
 
     /// The service called so is there, and has slices.
     fn has_slices(&self, key: &Key) -> bool {
-        self.state.has(&Key::new(Kind::Service, &key.namespace, &key.name))
+        self.state.slice_count() > 0
+            && self.state.has(&Key::new(Kind::Service, &key.namespace, &key.name))
             && self.state.slice_keys_of(&key.namespace, &key.name).next().is_some()
     }
 

@@ -35,7 +35,7 @@ pub(crate) mod tests;
 pub use conflicts::{ADDRESS_CONFLICT, CIDR_CONFLICT, IPV6_CONFLICT};
 pub(crate) use delete::check_expected;
 pub(crate) use outcome::modified;
-pub use packed::{Held, Packed};
+pub use packed::{Held, Packed, is_kept_whole};
 use records::Loading;
 pub use records::{DecodeError, FORMAT_VERSION};
 pub(crate) use service::is_headless;

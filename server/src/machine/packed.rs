@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Objects that [`Decoded`] has at most.
 const LATELY: usize = 512;
+/// Places that each may have.
+const WAYS: usize = 4;
 
 /// Everything asks for them, and there are few.
 #[must_use]
@@ -110,11 +112,12 @@ impl Held<'_> {
 #[derive(Debug)]
 pub struct Decoded(Box<[Slot]>);
 
-type Slot = Mutex<Option<(Packed, ObjectRef)>>;
+/// The newest first.
+type Slot = Mutex<[Option<(Packed, ObjectRef)>; WAYS]>;
 
 impl Default for Decoded {
     fn default() -> Self {
-        Self((0..LATELY).map(|_| Mutex::default()).collect())
+        Self((0..LATELY / WAYS).map(|_| Mutex::default()).collect())
     }
 }
 
@@ -122,8 +125,8 @@ impl Decoded {
     /// The object of these bytes.
     pub fn object(&self, packed: &Packed) -> ObjectRef {
         let Some(slot) = self.slot(packed) else { return packed.object() };
-        if let Some((bytes, object)) = &*slot.lock().unwrap_or_else(PoisonError::into_inner)
-            && bytes.is(packed)
+        if let Some((_, object)) =
+            slot.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().find(|(bytes, _)| bytes.is(packed))
         {
             return object.clone();
         }
@@ -135,9 +138,12 @@ impl Decoded {
     /// Keeps an object that was just encoded.
     pub fn keep(&self, packed: &Packed, object: &ObjectRef) {
         if let Some(slot) = self.slot(packed) {
-            let before = slot.lock().unwrap_or_else(PoisonError::into_inner).replace((packed.clone(), object.clone()));
+            let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let free = kept.iter().position(Option::is_none).unwrap_or(WAYS - 1);
+            kept[..=free].rotate_right(1);
+            let oldest = kept[0].replace((packed.clone(), object.clone()));
             // Freed without the lock.
-            drop(before);
+            drop((kept, oldest));
         }
     }
 
@@ -145,7 +151,7 @@ impl Decoded {
     pub fn forget(&self, packed: &Packed) {
         let Some(slot) = self.slot(packed) else { return };
         let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
-        let gone = kept.take_if(|(bytes, _)| bytes.is(packed));
+        let gone = kept.each_mut().map(|one| one.take_if(|(bytes, _)| bytes.is(packed)));
         drop(kept);
         drop(gone);
     }
@@ -154,7 +160,7 @@ impl Decoded {
         // Neighbours in memory differ by multiples of their size: multiplied by 2^64 over the golden ratio they are spread
         // over the upper bits (Knuth, The Art of Computer Programming, 6.4).
         let spread = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
-        self.0.get(usize::try_from(spread).unwrap_or_default() % LATELY)
+        self.0.get(usize::try_from(spread).unwrap_or_default() % (LATELY / WAYS))
     }
 }
 

@@ -64,12 +64,9 @@ pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
 /// Fills in families and allocates what the service needs and hasn't got. `old` is the service as it is, whose
 /// addresses and ports are its own to keep.
 pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), Refused> {
-    let uid = service.metadata.as_ref().map(|metadata| metadata.uid.clone()).unwrap_or_default();
-    let name = service
-        .metadata
-        .as_ref()
-        .map(|metadata| format!("{}/{}", metadata.namespace, metadata.name))
-        .unwrap_or_default();
+    let metadata = service.metadata.as_ref();
+    let uid = metadata.map(|metadata| metadata.uid.as_str()).unwrap_or_default();
+    let name = metadata.map(|metadata| [&metadata.namespace, "/", &metadata.name].concat()).unwrap_or_default();
     let spec = service.spec.get_or_insert_default();
     if spec.r#type.is_empty() {
         spec.r#type = "ClusterIP".to_owned();
@@ -80,10 +77,10 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
         }
         families::fill(state, spec, old.and_then(|old| old.spec.as_ref())).map_err(Refused::Invalid)?;
     }
-    let identity = [uid.as_str(), name.as_str()];
+    let identity = [uid, name.as_str()];
     let mut problems = Vec::new();
     let mut exhausted = None;
-    let own: BTreeSet<IpAddr> = old.map(cluster_addresses).unwrap_or_default().into_iter().collect();
+    let own = old.map(cluster_addresses).unwrap_or_default();
     match allocate_addresses(state, (spec, &own), identity) {
         Err(Refused::Invalid(found)) => problems.extend(found),
         Err(full) => exhausted = Some(full),
@@ -146,7 +143,7 @@ fn carry_node_ports(spec: &mut ServiceSpec, old: &ServiceSpec) {
 
 fn allocate_addresses(
     state: &State,
-    (spec, own): (&mut ServiceSpec, &BTreeSet<IpAddr>),
+    (spec, own): (&mut ServiceSpec, &[IpAddr]),
     identity: [&str; 2],
 ) -> Result<(), Refused> {
     if !needs_address(spec) {
@@ -210,10 +207,10 @@ fn allocate_ports(
     }
     let mut problems = Vec::new();
     let mut taken = BTreeSet::new();
-    let named =
-        spec.ports.iter().enumerate().map(|(index, port)| (format!("spec.ports[{index}].nodePort"), port.node_port));
-    let health = ("spec.healthCheckNodePort".to_owned(), spec.health_check_node_port);
-    for (field, port) in named.chain([health]).filter(|(_, port)| *port != 0) {
+    let named = spec.ports.iter().enumerate().map(|(index, port)| (Some(index), port.node_port));
+    for (index, port) in named.chain([(None, spec.health_check_node_port)]).filter(|(_, port)| *port != 0) {
+        let field =
+            index.map_or("spec.healthCheckNodePort".to_owned(), |index| format!("spec.ports[{index}].nodePort"));
         // Ports of one service may share a number: they differ in protocol, or validation has said so.
         if taken.contains(&port) {
             continue;

@@ -291,6 +291,12 @@ impl State {
         self.leases.get(node)
     }
 
+    /// No lease was written between another state and this one. O(1).
+    #[must_use]
+    pub fn has_leases_of(&self, other: &Self) -> bool {
+        self.leases.ptr_eq(&other.leases)
+    }
+
     /// The node has a lease that isn't expired.
     #[must_use]
     pub fn is_live(&self, node: &str) -> bool {
@@ -484,15 +490,17 @@ fn range<'a, T>(
 }
 
 #[cfg(test)]
-impl State {
-    /// Everything indexed, to compare a rebuilt state's.
-    pub(super) fn indexes(&self) -> Vec<String> {
-        let pods = self.pods_by_node.keys().map(|at| format!("{at:?}"));
-        let addresses = self.pods_by_address.keys().map(|at| format!("{at:?}"));
-        let selectors = self.services_by_selector.keys().map(|at| format!("{at:?}"));
-        let services = self.services_by_address.keys().map(|at| format!("{at:?}"));
-        let sessions = self.session_order.keys().map(|at| format!("{at:?}"));
-        let slices = self.slices_by_service.keys().map(|at| format!("{at:?}"));
-        pods.chain(addresses).chain(selectors).chain(services).chain(sessions).chain(slices).collect()
+mod tests {
+    impl super::State {
+        /// Everything indexed, to compare a rebuilt state's.
+        pub(in crate::machine) fn indexes(&self) -> Vec<String> {
+            let pods = self.pods_by_node.keys().map(|at| format!("{at:?}"));
+            let addresses = self.pods_by_address.keys().map(|at| format!("{at:?}"));
+            let selectors = self.services_by_selector.keys().map(|at| format!("{at:?}"));
+            let services = self.services_by_address.keys().map(|at| format!("{at:?}"));
+            let sessions = self.session_order.keys().map(|at| format!("{at:?}"));
+            let slices = self.slices_by_service.keys().map(|at| format!("{at:?}"));
+            pods.chain(addresses).chain(selectors).chain(services).chain(sessions).chain(slices).collect()
+        }
     }
 }

@@ -20,7 +20,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::server::Connected;
 
 /// Time for one TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
@@ -120,13 +119,13 @@ impl Port {
 
 /// A listener's connections, as they become ready.
 #[must_use]
-pub fn connections(listener: Port, security: Security) -> ReceiverStream<io::Result<Connection>> {
+pub fn connections(listener: Port, security: Security) -> ReceiverStream<Connection> {
     let (ready, taken) = mpsc::channel(READY);
     tokio::spawn(accept(listener, security, ready));
     ReceiverStream::new(taken)
 }
 
-async fn accept(listener: Port, security: Security, ready: mpsc::Sender<io::Result<Connection>>) {
+async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connection>) {
     let handshakes = Seats::new(MAX_HANDSHAKES);
     let open = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
@@ -149,7 +148,7 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<io::Resu
         };
         let Security::Tls(config) = &security else {
             let caller = Caller { identity: Identity::Unsecured, issuer: None, remote: Some(remote) };
-            if ready.send(Ok(Connection { stream, caller, _open: open })).await.is_err() {
+            if ready.send(Connection { stream, caller, _open: open }).await.is_err() {
                 return;
             }
             continue;
@@ -170,8 +169,7 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<io::Resu
                     let is_user = matches!(identity, Identity::User { .. });
                     let issuer = shown.filter(|_| is_user).map(|shown| issuer(shown).into());
                     let caller = Caller { identity, issuer, remote: Some(remote) };
-                    let _ =
-                        ready.send(Ok(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: open })).await;
+                    let _ = ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: open }).await;
                 }
                 Ok(Err(error)) => strange(remote, &error.to_string()),
                 Err(_) => strange(remote, "nothing within 5 s"),
@@ -204,12 +202,10 @@ impl Connection {
             Stream::Simulated(_) => None,
         }
     }
-}
 
-impl Connected for Connection {
-    type ConnectInfo = Caller;
-
-    fn connect_info(&self) -> Caller {
+    /// Who is at its other end.
+    #[must_use]
+    pub fn caller(&self) -> Caller {
         self.caller.clone()
     }
 }
@@ -272,7 +268,7 @@ impl AsyncWrite for Connection {
 
 /// Connections for an HTTP server.
 pub struct HttpListener {
-    connections: ReceiverStream<io::Result<Connection>>,
+    connections: ReceiverStream<Connection>,
     address: SocketAddr,
 }
 
@@ -293,16 +289,9 @@ impl axum::serve::Listener for HttpListener {
 
     async fn accept(&mut self) -> (Connection, Caller) {
         use tokio_stream::StreamExt as _;
-        loop {
-            match self.connections.next().await {
-                Some(Ok(connection)) => {
-                    let caller = connection.caller.clone();
-                    return (connection, caller);
-                }
-                Some(Err(error)) => tracing::debug!(%error, "no connection"),
-                None => std::future::pending().await,
-            }
-        }
+        let Some(connection) = self.connections.next().await else { return std::future::pending().await };
+        let caller = connection.caller();
+        (connection, caller)
     }
 
     fn local_addr(&self) -> io::Result<Caller> {

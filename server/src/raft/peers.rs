@@ -2,6 +2,7 @@
 //!
 //! INVARIANT: a message of another cluster, or for another member, is refused on both sides.
 
+use crate::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::pki::Identity;
 use crate::pki::authority::peer_name;
 use crate::raft::types::MemberAddress;
@@ -28,8 +29,6 @@ const LED_FOR_MS: u64 = 3_000;
 /// What a member that was removed is told.
 pub(crate) const REMOVED: &str =
     "this member was removed from the cluster and can't come back: stop it, and remove its data directory";
-const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
-const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 
 /// The members, this one included: first those of the founding list or of the answer to joining, later those that Raft
 /// knows. Connected when first used.

@@ -1,5 +1,6 @@
 //! Starting a member: listener, storage, Raft, and its first words to the cluster.
 
+use crate::grpc;
 use crate::machine::ranges::Cidrs;
 use crate::machine::version::needed;
 use crate::machine::{MACHINE_VERSION, Snapshot};
@@ -33,8 +34,8 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
+use tower::Layer as _;
 
-const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Time that connections have to end when a member stops.
 const LINGER: Duration = Duration::from_millis(200);
 /// A member that hears no leader asks the others whether it is still one of them.
@@ -387,30 +388,18 @@ fn check_founding(config: &ConsensusConfig) -> Result<(), StartError> {
     Err(StartError::Founding(format!("--initial-cluster: {problem}")))
 }
 
-async fn serve(
-    connections: ReceiverStream<std::io::Result<Connection>>,
-    service: PeerService,
-    cancel: CancellationToken,
-) {
+async fn serve(connections: ReceiverStream<Connection>, service: PeerService, cancel: CancellationToken) {
     let service =
         PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
-    let serving = tonic::transport::Server::builder()
-        .initial_stream_window_size(2 * 1024 * 1024)
-        .initial_connection_window_size(16 * 1024 * 1024)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        .layer(Tracer { begins: false })
-        .add_service(service)
-        .serve_with_incoming_shutdown(connections, cancel.clone().cancelled_owned());
+    let service = Tracer { begins: false }.layer(service);
+    let serving = grpc::serve(connections, (service, grpc::Limits::MEMBERS), cancel.clone());
     // Peers' streams don't end by themselves.
     let cut = async {
         cancel.cancelled().await;
         tokio::time::sleep(LINGER).await;
     };
     tokio::select! {
-        served = serving => if let Err(error) = served {
-            tracing::error!(%error, "the peer listener ended");
-        },
+        () = serving => {}
         () = cut => {}
     }
 }

@@ -62,7 +62,7 @@ async fn no_answer_waits_for_more_to_send() {
     let (_client, accepted) = tokio::join!(tokio::net::TcpStream::connect(address), async {
         connections(listener, Security::Plain).next().await
     });
-    assert!(accepted.unwrap().unwrap().tcp().unwrap().nodelay().unwrap());
+    assert!(accepted.unwrap().tcp().unwrap().nodelay().unwrap());
 }
 
 fn member(name: &str) -> command::Kind {

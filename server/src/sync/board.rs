@@ -7,7 +7,8 @@ use crate::sync::twins::Twins;
 use fairlead_proto::internal::v1::NodeReport;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{NodeProgress, WorkloadReport};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -58,9 +59,9 @@ impl Word {
         self.workloads = Some(report);
     }
 
-    fn report(&self, node: &str, now: Instant) -> NodeReport {
+    fn report(&self, node: String, now: Instant) -> NodeReport {
         NodeReport {
-            node: node.to_owned(),
+            node,
             acknowledged: self.acknowledged,
             mode: self.mode.clone(),
             error: self.error.clone(),
@@ -79,53 +80,60 @@ impl Word {
 /// A table of nodes' newest words.
 #[derive(Default)]
 pub struct Board {
-    words: Mutex<BTreeMap<String, Word>>,
-    /// Nodes whose words changed since they were last reported.
-    news: Mutex<BTreeSet<String>>,
+    table: Mutex<Table>,
     /// Since when the leader judges by it.
     judged_since: Mutex<Option<Instant>>,
     twins: Mutex<Twins>,
     changed: Notify,
 }
 
+#[derive(Default)]
+struct Table {
+    words: HashMap<String, Word>,
+    /// Nodes whose words changed since they were last reported.
+    news: HashSet<String>,
+}
+
 impl Board {
     /// Takes a node's word and wakes whoever waits.
     pub fn hear(&self, node: &str, word: Word) {
-        self.lock().insert(node.to_owned(), word);
-        self.tell(node);
+        self.lock().words.insert(node.to_owned(), word);
+        self.change(node, |_| true);
     }
 
     /// Changes a known node's word; `heard` is set to now.
     pub fn update(&self, node: &str, change: impl FnOnce(&mut Word)) {
-        let mut words = self.lock();
-        if let Some(word) = words.get_mut(node) {
+        self.change(node, |word| {
             word.heard = Instant::now();
             change(word);
-        }
-        drop(words);
-        self.tell(node);
+            true
+        });
     }
 
     /// A node serves a later revision without having been told: nothing of it concerned the node. Not a sign of life.
     pub fn advance(&self, node: &str, revision: u64) {
-        let mut words = self.lock();
-        let Some(word) = words.get_mut(node).filter(|word| word.acknowledged < revision && word.error.is_empty())
-        else {
-            return;
-        };
-        word.acknowledged = revision;
-        drop(words);
-        self.tell(node);
+        self.change(node, |word| {
+            let advances = word.acknowledged < revision && word.error.is_empty();
+            if advances {
+                word.acknowledged = revision;
+            }
+            advances
+        });
     }
 
-    fn tell(&self, node: &str) {
-        self.lock_news().insert(node.to_owned());
-        self.changed.notify_waiters();
+    /// Changes a known node's word, and tells of it if `change` says that it is news.
+    fn change(&self, node: &str, change: impl FnOnce(&mut Word) -> bool) {
+        let mut table = self.lock();
+        if table.words.get_mut(node).is_some_and(change) {
+            table.news.insert(node.to_owned());
+            drop(table);
+            self.changed.notify_waiters();
+        }
     }
 
     /// Forgets a node whose stream is gone, if it is still the stream of `server`.
     pub fn forget(&self, node: &str, server: &str) {
-        let mut words = self.lock();
+        let words = &mut self.lock().words;
         if words.get(node).is_some_and(|word| word.server == server) {
             words.remove(node);
         }
@@ -138,15 +146,14 @@ impl Board {
 
     /// Forgets every node, and that a leader judged.
     pub fn clear(&self) {
-        self.lock().clear();
+        self.lock().words.clear();
         self.lock_twins().clear();
         *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Every word.
-    #[must_use]
-    pub fn words(&self) -> BTreeMap<String, Word> {
-        self.lock().clone()
+    /// Looks at every word; nobody is heard meanwhile.
+    pub fn look<T>(&self, at: impl FnOnce(&HashMap<String, Word>) -> T) -> T {
+        at(&self.lock().words)
     }
 
     /// When the next word arrives: after this call, not after it is first waited for.
@@ -157,60 +164,58 @@ impl Board {
     /// How many nodes it knows.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().len()
+        self.lock().words.len()
     }
 
     /// It knows no node.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.lock().words.is_empty()
     }
 
     /// The table as the leader wants it reported.
     #[must_use]
     pub fn reports(&self) -> Vec<NodeReport> {
-        self.lock_news().clear();
-        let now = Instant::now();
-        self.lock().iter().map(|(node, word)| word.report(node, now)).collect()
+        let (now, mut table) = (Instant::now(), self.lock());
+        table.news.clear();
+        table.words.iter().map(|(node, word)| word.report(node.clone(), now)).collect()
     }
 
     /// What changed of it since this or [`Self::reports`] was last asked.
     #[must_use]
     pub fn news(&self) -> Vec<NodeReport> {
-        let news = std::mem::take(&mut *self.lock_news());
-        let (now, words) = (Instant::now(), self.lock());
-        news.iter().filter_map(|node| words.get(node).map(|word| word.report(node, now))).collect()
+        let (now, Table { words, news }) = (Instant::now(), &mut *self.lock());
+        news.drain().filter_map(|node| words.get(&node).map(|word| word.report(node, now))).collect()
     }
 
     /// Takes another server's report. An older word of a node that moved to a third server doesn't replace a newer one.
     pub fn take_report(&self, server: &str, reports: Vec<NodeReport>) {
         let now = Instant::now();
-        let (mut words, mut twins) = (self.lock(), self.lock_twins());
+        let (mut table, mut twins) = (self.lock(), self.lock_twins());
         for report in reports {
             let heard = now.checked_sub(Duration::from_millis(report.silent_ms)).unwrap_or(now);
             twins.hear(&report.node, (&report.run, &report.address), (report.acknowledged, heard));
-            let newer = words.get(&report.node).is_none_or(|word| word.server == server || word.heard <= heard);
-            if newer {
-                words.insert(
-                    report.node,
-                    Word {
-                        acknowledged: report.acknowledged,
-                        mode: report.mode,
-                        error: report.error,
-                        version: report.version,
-                        metrics: report.metrics_address,
-                        certificate_ends_s: report.certificate_ends_s,
-                        grace: Duration::from_secs(u64::from(report.grace_seconds)),
-                        heard,
-                        server: server.to_owned(),
-                        workloads: report.workloads,
-                        run: report.run,
-                        address: report.address,
-                    },
-                );
+            let place = table.words.entry(report.node);
+            let is_older =
+                matches!(&place, Entry::Occupied(known) if known.get().server != server && known.get().heard > heard);
+            if !is_older {
+                place.insert_entry(Word {
+                    acknowledged: report.acknowledged,
+                    mode: report.mode,
+                    error: report.error,
+                    version: report.version,
+                    metrics: report.metrics_address,
+                    certificate_ends_s: report.certificate_ends_s,
+                    grace: Duration::from_secs(u64::from(report.grace_seconds)),
+                    heard,
+                    server: server.to_owned(),
+                    workloads: report.workloads,
+                    run: report.run,
+                    address: report.address,
+                });
             }
         }
-        drop((words, twins));
+        drop((table, twins));
         self.changed.notify_waiters();
     }
 
@@ -225,13 +230,13 @@ impl Board {
     pub fn progress(&self, nodes: &BTreeMap<String, bool>, revision: u64) -> Vec<NodeProgress> {
         let now = Instant::now();
         let since = *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let (words, twins) = (self.lock(), self.lock_twins());
+        let (table, twins) = (self.lock(), self.lock_twins());
         // What only one of two agents has is not served by the node.
         let acknowledged =
             |name: &str, word: &Word| twins.of(name, now).map_or(word.acknowledged, |(_, by_all)| by_all);
         nodes
             .iter()
-            .map(|(name, live)| match words.get(name) {
+            .map(|(name, live)| match table.words.get(name) {
                 Some(word) => NodeProgress {
                     name: name.clone(),
                     live: *live,
@@ -258,16 +263,12 @@ impl Board {
             .collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Word>> {
-        self.words.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> std::sync::MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_twins(&self) -> std::sync::MutexGuard<'_, Twins> {
         self.twins.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_news(&self) -> std::sync::MutexGuard<'_, BTreeSet<String>> {
-        self.news.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -288,9 +289,9 @@ mod tests {
         let board = Board::default();
         board.take_report("n1", vec![report("node1", 7, 0)]);
         board.take_report("n2", vec![report("node1", 3, 4_000)]);
-        assert_eq!(board.words()["node1"].acknowledged, 7);
+        assert_eq!(board.look(|words| words["node1"].acknowledged), 7);
         board.take_report("n1", vec![report("node1", 8, 100)]);
-        assert_eq!(board.words()["node1"].acknowledged, 8, "the same server's word always counts");
+        assert_eq!(board.look(|words| words["node1"].acknowledged), 8, "the same server's word always counts");
     }
 
     #[test]
@@ -298,7 +299,9 @@ mod tests {
         let board = Board::default();
         board.take_report("n1", vec![report("node1", 7, 0), report("node2", 7, 0)]);
         let told = |reports: Vec<NodeReport>| -> Vec<_> {
-            reports.into_iter().map(|report| (report.node, report.acknowledged)).collect()
+            let mut told: Vec<_> = reports.into_iter().map(|report| (report.node, report.acknowledged)).collect();
+            told.sort();
+            told
         };
         board.advance("node2", 8);
         board.advance("node2", 9);

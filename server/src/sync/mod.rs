@@ -6,6 +6,7 @@ pub mod board;
 pub mod delta;
 pub mod drift;
 pub mod item;
+pub mod links;
 pub mod newest;
 pub mod reach;
 mod reports;

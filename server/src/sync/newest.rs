@@ -32,7 +32,7 @@ pub async fn keep(
         tokio::select! {
             () = cancel.cancelled() => return,
             () = wanted.notified(), if !is_wanted => {}
-            changed = snapshots.changed() => if changed.is_err() { return },
+            changed = snapshots.changed(), if is_wanted => if changed.is_err() { return },
         }
     }
 }

@@ -16,7 +16,8 @@ pub(super) async fn report_pods(writer: Writer, node: String, mut reports: mpsc:
         let command = command::Kind::ReportPods(ReportPods { node: node.clone(), pods });
         // Retried until it is decided: a lost report would leave a dead pod among the endpoints.
         for attempt in 0_u32.. {
-            match writer.propose_for(&who, None, command.clone()).await {
+            // Boxed: every idle node has this task.
+            match Box::pin(writer.propose_for(&who, None, command.clone())).await {
                 Ok(outcome) => {
                     if let Some(rejection) = outcome.rejection {
                         tracing::warn!(node, rejection = rejection.message, "pod report rejected");

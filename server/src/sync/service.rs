@@ -1,20 +1,21 @@
 //! The gRPC service `NodeSync`, whose answers are encoded already.
 
-use crate::api::framed::{self, Answers};
-use crate::api::guard::caller;
+use crate::grpc::call::Call;
+use crate::grpc::framed::{self, Sends};
+use crate::grpc::stream::Outlet;
 use crate::pki::Identity;
-use crate::sync::session::{STREAM_BUFFER, Session, Sessions};
+use crate::sync::session::{Session, Sessions};
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::v1::{AgentMessage, agent_message, node_sync_server};
+use futures::FutureExt as _;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
-use tonic::{Request, Status, Streaming};
 use tower::Service;
 
 /// The one method.
@@ -43,21 +44,19 @@ impl Service<http::Request<Body>> for NodeSyncService {
             if request.uri().path() != SYNC {
                 return Ok(Status::unimplemented("").into_http());
             }
-            Ok(framed::streaming(request, MAX_MESSAGE, |request| sync(sessions, request)).await)
+            Ok(framed::many(|to| sync(sessions, Call::new(request, MAX_MESSAGE), to)).await)
         })
     }
 }
 
-async fn sync(sessions: Arc<Sessions>, request: Request<Streaming<AgentMessage>>) -> Result<Answers, Status> {
-    let who = caller(&request);
-    let mut inbound = request.into_inner();
+async fn sync(sessions: Arc<Sessions>, mut inbound: Call<AgentMessage>, outbound: Outlet) -> Result<Sends, Status> {
     let first = tokio::time::timeout(Duration::from_secs(10), inbound.message())
         .await
         .map_err(|_| Status::deadline_exceeded("no Hello within 10 s"))??;
     let Some(AgentMessage { kind: Some(agent_message::Kind::Hello(hello)) }) = first else {
         return Err(Status::invalid_argument("the first message of a stream must be Hello"));
     };
-    if let Identity::Node(name) = &who
+    if let who @ Identity::Node(name) = &inbound.who
         && *name != hello.node_name
     {
         return Err(Status::permission_denied(format!(
@@ -65,8 +64,6 @@ async fn sync(sessions: Arc<Sessions>, request: Request<Streaming<AgentMessage>>
             hello.node_name
         )));
     }
-    let (outbound, answers) = mpsc::channel(STREAM_BUFFER);
     let session = Session::open(sessions, hello, outbound).await?;
-    tokio::spawn(session.run(inbound));
-    Ok(answers)
+    Ok(Box::pin(session.run(inbound).map(Ok)))
 }

@@ -3,11 +3,16 @@
 //! At most one unacknowledged delta is under way, so a slow node coalesces and never queues. What the node acknowledged
 //! counts up to the newest revision at which nothing that concerns it had changed.
 
-use crate::api::framed::Framed;
+use crate::grpc::call::Call;
+use crate::grpc::framed::Framed;
+use crate::grpc::stream::Outlet;
+use crate::metrics::kept;
 use crate::raft::Consensus;
+use crate::seldom::seldom;
 use crate::sync::board::{Board, Word};
 use crate::sync::delta;
 use crate::sync::drift::Drifts;
+use crate::sync::links::{Links, Query};
 use crate::sync::newest::Newest;
 use crate::sync::reports::report_pods;
 use crate::sync::stamped::Stamped;
@@ -20,23 +25,20 @@ use fairlead_proto::v1::{
     agent_message, server_message,
 };
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
 use tracing::Span;
 
-/// Messages waiting for one node's socket.
-pub(super) const STREAM_BUFFER: usize = 16;
 /// Pod reports waiting to be committed.
 const REPORT_BUFFER: usize = 64;
 /// An idle node is told of later revisions after this time and at most half of it more, so that its view stays resumable.
 const STEP_EVERY: Duration = Duration::from_secs(10);
 /// How long a server waits to reach the revision an agent has already seen.
 const CATCH_UP: Duration = Duration::from_secs(3);
-/// How long a node may take to answer what its kernel holds.
-const DATAPLANE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Everything sessions share.
 pub struct Sessions {
@@ -59,18 +61,8 @@ pub struct Sessions {
     pub cancel: CancellationToken,
     /// Tells every session that this server reaches no quorum.
     pub lost: Arc<Notify>,
-    links: Mutex<BTreeMap<String, Link>>,
-}
-
-/// A question to a node, and where its answer goes.
-type Query = (DataplaneQuery, oneshot::Sender<DataplaneAnswer>);
-
-/// The way to a connected node.
-#[derive(Clone)]
-struct Link {
-    epoch: u64,
-    queries: mpsc::Sender<Query>,
-    replaced: CancellationToken,
+    /// The ways to the nodes.
+    pub links: Links,
 }
 
 impl Sessions {
@@ -93,22 +85,8 @@ impl Sessions {
             wanted: Arc::default(),
             cancel,
             lost: Arc::default(),
-            links: Mutex::default(),
+            links: Links::default(),
         }
-    }
-
-    /// Names of the nodes whose streams this server holds.
-    #[must_use]
-    pub fn connected(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
-    }
-
-    /// Asks a connected node what its kernel holds. `None`: not connected here, or no answer in time.
-    pub async fn dataplane(&self, node: &str, query: DataplaneQuery) -> Option<DataplaneAnswer> {
-        let queries = self.lock().get(node)?.queries.clone();
-        let (reply, answer) = oneshot::channel();
-        queries.send((query, reply)).await.ok()?;
-        tokio::time::timeout(DATAPLANE_TIMEOUT, answer).await.ok()?.ok()
     }
 
     /// The stamped snapshot of now or a newer one, and those that follow. `None`: the server stops.
@@ -120,32 +98,6 @@ impl Sessions {
         let newest = stamped.wait_for(is_new).await.ok()?.clone()?;
         Some((newest, stamped))
     }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Link>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Registers a node's stream; an older stream of the same node ends.
-    fn enter(&self, node: &str) -> (u64, CancellationToken, mpsc::Receiver<Query>) {
-        let (queries, received) = mpsc::channel(4);
-        let replaced = CancellationToken::new();
-        let mut links = self.lock();
-        let epoch = links.get(node).map_or(1, |link| {
-            link.replaced.cancel();
-            link.epoch + 1
-        });
-        links.insert(node.to_owned(), Link { epoch, queries, replaced: replaced.clone() });
-        (epoch, replaced, received)
-    }
-
-    fn leave(&self, node: &str, epoch: u64) {
-        let mut links = self.lock();
-        if links.get(node).is_some_and(|link| link.epoch == epoch) {
-            links.remove(node);
-            drop(links);
-            self.board.forget(node, &self.server);
-        }
-    }
 }
 
 /// One node's stream.
@@ -153,9 +105,11 @@ pub(super) struct Session {
     shared: Arc<Sessions>,
     node: String,
     hello: Hello,
-    outbound: mpsc::Sender<Result<Framed, Status>>,
+    outbound: Outlet,
     /// Revision of the cluster when the node was there.
     up: u64,
+    /// Revision at which its lease was last seen to be live.
+    live_at: u64,
     /// Revision of the last delta sent; `None` before the first.
     sent: Option<u64>,
     /// Highest revision acknowledged.
@@ -167,15 +121,21 @@ pub(super) struct Session {
     reports: mpsc::Sender<PodStatusReport>,
     /// Spans of the delta that is under way.
     traced: Vec<Span>,
+    /// Once it is registered: whether another stream took over.
+    link: Option<CancellationToken>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(replaced) = &self.link {
+            self.shared.links.leave(&self.node, replaced, || self.shared.board.forget(&self.node, &self.shared.server));
+        }
+    }
 }
 
 impl Session {
     /// Opens it, if the node may have one.
-    pub(super) async fn open(
-        shared: Arc<Sessions>,
-        hello: Hello,
-        outbound: mpsc::Sender<Result<Framed, Status>>,
-    ) -> Result<Self, Status> {
+    pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: Outlet) -> Result<Self, Status> {
         let node = hello.node_name.clone();
         if !fairlead_proto::convert::is_dns1123_subdomain(&node) {
             return Err(Status::invalid_argument(format!("node name {node:?} is not a DNS-1123 subdomain")));
@@ -221,6 +181,7 @@ impl Session {
             shared,
             node,
             up,
+            live_at: 0,
             sent: None,
             acknowledged: 0,
             waiting_ack: false,
@@ -230,37 +191,40 @@ impl Session {
             pending_queries: BTreeMap::new(),
             next_query: 1,
             traced: Vec::new(),
+            link: None,
         })
     }
 
     /// Serves it to its end.
-    pub(super) async fn run(mut self, mut inbound: Streaming<AgentMessage>) {
+    pub(super) async fn run(mut self, mut inbound: Call<AgentMessage>) {
         let shared = self.shared.clone();
-        let (epoch, replaced, mut queries) = shared.enter(&self.node);
+        let (replaced, queries) = shared.links.enter(&self.node);
+        self.link = Some(replaced.clone());
         shared.board.hear(&self.node, self.first_word());
+        let ended = seldom(async {
+            tokio::select! {
+                () = replaced.cancelled() => "another stream of this node took over",
+                () = shared.cancel.cancelled() => "server is shutting down",
+                () = shared.lost.notified() => "this server reaches no quorum, another may",
+            }
+        });
         let goodbye = tokio::select! {
-            reason = self.serve(&mut inbound, &mut queries) => reason,
-            () = replaced.cancelled() => Some("another stream of this node took over".to_owned()),
-            () = shared.cancel.cancelled() => Some("server is shutting down".to_owned()),
-            () = shared.lost.notified() => Some("this server reaches no quorum, another may".to_owned()),
+            biased;
+            reason = ended => Some(reason.to_owned()),
+            reason = self.serve(&mut inbound, queries) => reason,
         };
         if let Some(reason) = goodbye {
             tracing::info!(node = self.node, reason, "ending the node's stream");
-            let bye = ServerMessage { kind: Some(server_message::Kind::Goodbye(Goodbye { reason })) };
-            let _ = self.outbound.try_send(Ok(Framed::of(&bye)));
+            self.outbound.send_now(framed(server_message::Kind::Goodbye(Goodbye { reason })));
         }
-        shared.leave(&self.node, epoch);
     }
 
     /// Serves until the stream ends; `Some` = why we end it.
-    async fn serve(
-        &mut self,
-        inbound: &mut Streaming<AgentMessage>,
-        queries: &mut mpsc::Receiver<Query>,
-    ) -> Option<String> {
-        let mut tick = tokio::time::interval(STEP_EVERY / 2);
+    async fn serve(&mut self, inbound: &mut Call<AgentMessage>, queries: mpsc::Receiver<Query>) -> Option<String> {
+        let mut asked = seldom(next_query(queries));
         self.welcome().await?;
-        let (mut newest, mut stamped) = self.shared.stamped().await?;
+        let (mut newest, stamped) = self.shared.stamped().await?;
+        let mut changed = pin!(next_stamped(stamped));
         loop {
             if self.is_forgotten(&newest) {
                 return Some("the node's lease expired, or it was deleted: say hello again".to_owned());
@@ -269,18 +233,21 @@ impl Session {
                 return None;
             }
             tokio::select! {
-                changed = stamped.changed() => {
-                    changed.ok()?;
+                stamped = &mut changed => {
+                    let mut stamped = stamped?;
                     // It may have been let go just before this stream came: then it is made anew.
                     newest = stamped.borrow_and_update().clone().unwrap_or(newest);
+                    changed.set(next_stamped(stamped));
                 }
-                message = inbound.message() => match message {
-                    Ok(Some(AgentMessage { kind: Some(kind) })) => self.take(kind).await,
-                    Ok(Some(AgentMessage { kind: None })) => {}
-                    Ok(None) | Err(_) => return None,
+                message = inbound.message() => if let Some(kind) = message.ok()??.kind {
+                    self.take(kind).await;
                 },
-                Some((query, reply)) = queries.recv() => self.ask_dataplane(query, reply).await?,
-                _ = tick.tick() => {}
+                (query, queries) = &mut asked => {
+                    asked = seldom(next_query(queries));
+                    if let Some((query, reply)) = query {
+                        self.ask_dataplane(*query, reply);
+                    }
+                }
             }
         }
     }
@@ -297,13 +264,18 @@ impl Session {
             node_port_range: format!("{first}-{last}"),
             servers: snapshot.state.members().map(|member| member.grpc_address.clone()).collect(),
         };
-        self.send(server_message::Kind::Welcome(welcome)).await
+        self.outbound.send(framed(server_message::Kind::Welcome(welcome))).await
     }
 
     /// The cluster goes on without the node: its agent says hello again, and reports its pods.
-    fn is_forgotten(&self, stamped: &Stamped) -> bool {
+    fn is_forgotten(&mut self, stamped: &Stamped) -> bool {
+        if stamped.leases_since < self.live_at {
+            return false;
+        }
         let state = &stamped.snapshot.state;
-        state.lease(&self.node).map_or(state.revision() > self.up, |lease| lease.expired)
+        let Some(lease) = state.lease(&self.node) else { return state.revision() > self.up };
+        self.live_at = state.revision();
+        lease.expired
     }
 
     /// Sends what takes the node to the newest revision, if anything concerns it. `None`: the stream is gone.
@@ -314,10 +286,10 @@ impl Session {
             self.note_progress(now);
             return Some(());
         }
-        let (view, node) = (stamped.clone(), self.node.clone());
-        let told = if view.has_step_from(have) {
-            delta::delta(&view, &node, have)
+        let told = if stamped.has_step_from(have) {
+            delta::delta(stamped, &self.node, have)
         } else {
+            let (view, node) = (stamped.clone(), self.node.clone());
             // All services are looked at: not on the threads that everybody else runs on.
             aside(move || delta::delta(&view, &node, have)).await.ok()?
         };
@@ -336,10 +308,11 @@ impl Session {
             let traced = self.trace(have, now);
             told = told.ending(|last| last.traceparents = traced);
         }
-        for message in told.framed() {
-            self.outbound.send(Ok(message)).await.ok()?;
-        }
-        metrics::counter!("fairlead_sync_deltas_total").increment(1);
+        // Parts are shared with other nodes, and take no room: while a large view is on its way, heartbeats are heard.
+        let mut parts = told.framed();
+        self.outbound.send(parts.next()?).await?;
+        parts.try_for_each(|part| self.outbound.send_now(part))?;
+        kept!(Counter = metrics::counter!("fairlead_sync_deltas_total")).increment(1);
         self.sent = Some(now);
         self.waiting_ack = true;
         self.last_sent = Instant::now();
@@ -366,7 +339,7 @@ impl Session {
 
     /// Everything sent is acknowledged and nothing since concerns this node: it serves `revision` too.
     fn note_progress(&mut self, revision: u64) {
-        if self.sent == Some(self.acknowledged) {
+        if self.sent == Some(self.acknowledged) && revision > self.acknowledged {
             self.shared.board.advance(&self.node, revision);
         }
     }
@@ -379,7 +352,7 @@ impl Session {
                 if !self.waiting_ack {
                     self.traced.clear();
                 }
-                metrics::histogram!("fairlead_sync_kernel_seconds").record(seconds(applied.took_us));
+                kept!(Histogram = metrics::histogram!("fairlead_sync_kernel_seconds")).record(seconds(applied.took_us));
                 let acknowledged = self.acknowledged;
                 self.shared.board.update(&self.node, |word| {
                     word.acknowledged = word.acknowledged.max(acknowledged);
@@ -415,16 +388,18 @@ impl Session {
         }
     }
 
-    async fn ask_dataplane(&mut self, query: DataplaneQuery, reply: oneshot::Sender<DataplaneAnswer>) -> Option<()> {
+    /// A node that is behind with reading is not asked: who waited for it would not hear its heartbeats.
+    fn ask_dataplane(&mut self, query: DataplaneQuery, reply: oneshot::Sender<DataplaneAnswer>) {
         let query_id = self.next_query;
         self.next_query += 1;
         self.pending_queries.retain(|_, reply| !reply.is_closed());
-        self.pending_queries.insert(query_id, reply);
-        self.send(server_message::Kind::DataplaneQuery(DataplaneQuery { query_id, ..query })).await
-    }
-
-    async fn send(&mut self, kind: server_message::Kind) -> Option<()> {
-        self.outbound.send(Ok(Framed::of(&ServerMessage { kind: Some(kind) }))).await.ok()
+        if self
+            .outbound
+            .try_send(framed(server_message::Kind::DataplaneQuery(DataplaneQuery { query_id, ..query })))
+            .is_some()
+        {
+            self.pending_queries.insert(query_id, reply);
+        }
     }
 
     fn first_word(&self) -> Word {
@@ -442,6 +417,23 @@ impl Session {
             run: self.hello.run.chars().take(16).collect(),
             address: self.hello.node_ips.first().cloned().unwrap_or_default(),
         }
+    }
+}
+
+fn framed(kind: server_message::Kind) -> Framed {
+    Framed::of(&ServerMessage { kind: Some(kind) })
+}
+
+/// `None`: the server stops.
+async fn next_stamped(mut stamped: watch::Receiver<Newest>) -> Option<watch::Receiver<Newest>> {
+    stamped.changed().await.ok().map(|()| stamped)
+}
+
+/// The next question; none when it is time to look whether an idle node needs a step.
+async fn next_query(mut queries: mpsc::Receiver<Query>) -> (Option<Query>, mpsc::Receiver<Query>) {
+    tokio::select! {
+        Some(query) = queries.recv() => (Some(query), queries),
+        () = tokio::time::sleep(STEP_EVERY / 2) => (None, queries),
     }
 }
 

@@ -22,6 +22,8 @@ const WHOLE_FOR: u64 = 512;
 pub struct Stamped {
     /// The snapshot.
     pub snapshot: Arc<Snapshot>,
+    /// No lease has changed after this revision.
+    pub leases_since: u64,
     shared: ViewDigest,
     pods: RedBlackTreeMapSync<String, ViewDigest>,
     steps: Mutex<BTreeMap<u64, Arc<Step>>>,
@@ -44,7 +46,15 @@ impl Stamped {
         for (node, pod) in snapshot.state.list(Kind::Pod, "").filter_map(|pod| placed(&pod)) {
             pods.entry(node).or_default().add_pod(&pod);
         }
-        Self { snapshot, shared, pods: pods.into_iter().collect(), steps: Mutex::default(), whole: Mutex::default() }
+        let leases_since = snapshot.state.revision();
+        Self {
+            snapshot,
+            leases_since,
+            shared,
+            pods: pods.into_iter().collect(),
+            steps: Mutex::default(),
+            whole: Mutex::default(),
+        }
     }
 
     /// Stamps the next snapshot: O(changes between), or from scratch if the window no longer holds them.
@@ -80,7 +90,9 @@ impl Stamped {
         // Nobody waits for one that is being made.
         let whole = self.whole.try_lock().ok().and_then(|whole| whole.clone());
         let whole = Mutex::new(whole.filter(|whole| next.state.revision() - whole.revision < WHOLE_FOR));
-        Self { snapshot: next, shared, pods, steps, whole }
+        let same_leases = next.state.has_leases_of(&self.snapshot.state);
+        let leases_since = if same_leases { self.leases_since } else { next.state.revision() };
+        Self { snapshot: next, leases_since, shared, pods, steps, whole }
     }
 
     /// Digest of one node's whole view.

@@ -1,10 +1,8 @@
 //! What a node is told, as it is sent: what other nodes are told too is encoded once for all of them.
 
-use crate::api::framed::Framed;
+use crate::grpc::framed::Framed;
 use bytes::Bytes;
 use fairlead_proto::v1::NodeDelta;
-use fairlead_proto::wire::begin_field;
-use prost::Message as _;
 
 /// Tag of a `ServerMessage`'s delta.
 const DELTA: u32 = 2;
@@ -46,12 +44,7 @@ impl Told {
 
     /// The messages, in their order.
     pub fn framed(&self) -> impl Iterator<Item = Framed> + '_ {
-        self.0.iter().map(|part| {
-            let own = part.own.encode_to_vec();
-            let mut begin = Vec::new();
-            begin_field(DELTA, part.shared.len() + own.len(), &mut begin);
-            Framed::new(&[begin.into(), part.shared.clone(), own.into()])
-        })
+        self.0.iter().map(|part| Framed::of_field((DELTA, &part.shared), &part.own))
     }
 
     /// The deltas, as the node decodes them.

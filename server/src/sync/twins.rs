@@ -3,7 +3,7 @@
 //!
 //! A node that starts anew is another run of its agent, too; but of two runs on one host none is heard after the next one began.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// A word may come so much later than it was said.
@@ -25,7 +25,7 @@ struct Run {
 
 /// Runs of every node's agents that were heard of late.
 #[derive(Clone, Debug, Default)]
-pub struct Twins(BTreeMap<String, Vec<Run>>);
+pub struct Twins(HashMap<String, Vec<Run>>);
 
 impl Twins {
     /// A run of a node's agent was heard then; agents of before say no `id`.
@@ -67,11 +67,12 @@ impl Twins {
     /// What is wrong, in a sentence.
     #[must_use]
     pub fn alarm(&self, now: Instant) -> Option<String> {
-        let double: Vec<String> = self
+        let mut double: Vec<String> = self
             .0
             .keys()
             .filter_map(|node| Some(format!("{node} (at {})", self.of(node, now)?.0.join(" and "))))
             .collect();
+        double.sort();
         (!double.is_empty()).then(|| {
             format!(
                 "several agents say that they are one node: {}; where a host or its state directory was copied, stop the copy's agent, remove that directory and let it join under a name of its own",

@@ -6,7 +6,8 @@
 //!
 //! Events are kept encoded, which takes a fifth of the memory; the [`RECENT`] ones as they came, too.
 
-use crate::machine::{Change, Encoded, Packed, encode_event};
+use crate::machine::{Change, Encoded, Packed, encode_event, is_kept_whole};
+use crate::watch::dense::Dense;
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
@@ -24,7 +25,7 @@ const RECENT: u64 = 1_024;
 /// The recent events of a cluster, in the order of their revisions.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    events: RedBlackTreeMapSync<u64, Arc<Event>>,
+    events: Dense<Arc<Event>>,
     compacted: u64,
     bytes: usize,
     /// Namespaces that ended within the window, with the revision of the last time.
@@ -103,13 +104,14 @@ impl History {
     pub fn push(&mut self, change: &Arc<Change>) -> Option<u64> {
         let recent = Mutex::new(Some(change.clone()));
         let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
-        let old = self.once(old, change.old.as_deref());
+        // What the state keeps encoded comes with the bytes that it was written with.
+        let old = if is_kept_whole(key.kind) { self.once(old, change.old.as_deref()) } else { old };
         self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), recent })
     }
 
     /// The encoding of an object's old state: the one that the event has which wrote it.
     fn once(&self, encoded: Option<Packed>, old: Option<&Object>) -> Option<Packed> {
-        let written = old.and_then(|old| self.events.get(&old.metadata().revision));
+        let written = old.and_then(|old| self.events.get(old.metadata().revision));
         let same = written.and_then(|event| event.new.as_ref()).filter(|same| encoded.as_ref() == Some(same));
         same.cloned().or(encoded)
     }
@@ -117,15 +119,11 @@ impl History {
     fn add(&mut self, revision: u64, event: Event) -> Option<u64> {
         let before = self.compacted;
         self.insert(revision, event);
-        if let Some(event) = revision.checked_sub(RECENT).and_then(|left| self.events.get(&left)) {
+        if let Some(event) = revision.checked_sub(RECENT).and_then(|left| self.events.get(left)) {
             event.recent.lock().unwrap_or_else(PoisonError::into_inner).take();
         }
-        while self.len() > WINDOW || (self.bytes > WINDOW_BYTES && self.events.size() > 1) {
-            let Some((revision, event)) = self.events.first().map(|(revision, event)| (*revision, event.clone()))
-            else {
-                break;
-            };
-            self.events.remove_mut(&revision);
+        while self.len() > WINDOW || (self.bytes > WINDOW_BYTES && self.len() > 1) {
+            let Some((revision, event)) = self.events.pop() else { break };
             self.bytes = self.bytes.saturating_sub(event.cost());
             self.compacted = revision;
             if event.is_end() && self.ended(&event.key.name) == revision {
@@ -140,7 +138,7 @@ impl History {
         if event.is_end() {
             self.ended.insert_mut(event.key.name.clone(), revision);
         }
-        self.events.insert_mut(revision, Arc::new(event));
+        self.events.put(revision, Arc::new(event));
     }
 
     /// Events at or below this revision are gone.
@@ -160,7 +158,7 @@ impl History {
     /// # Errors
     /// [`Compacted`] if some of them are gone.
     pub fn after(&self, revision: u64) -> Result<impl Iterator<Item = Arc<Change>> + '_, Compacted> {
-        Ok(self.events_after(revision)?.map(|(revision, event)| event.change(*revision)))
+        Ok(self.events_after(revision)?.map(|(revision, event)| event.change(revision)))
     }
 
     /// The same of one object alone, which costs little for all others.
@@ -169,7 +167,7 @@ impl History {
     /// [`Compacted`] if some of them are gone.
     pub fn of<'a>(&'a self, key: &'a Key, after: u64) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
         let own = self.events_after(after)?.filter(|(_, event)| event.key == *key);
-        Ok(own.map(|(revision, event)| event.change(*revision)))
+        Ok(own.map(|(revision, event)| event.change(revision)))
     }
 
     /// Each object that changed after a revision, as it was then (`None`: it wasn't there).
@@ -186,43 +184,43 @@ impl History {
         Ok(before)
     }
 
-    fn events_after(&self, revision: u64) -> Result<impl Iterator<Item = (&u64, &Arc<Event>)>, Compacted> {
+    fn events_after(&self, revision: u64) -> Result<impl Iterator<Item = (u64, &Arc<Event>)>, Compacted> {
         if revision < self.compacted {
             return Err(Compacted { oldest: self.compacted });
         }
-        Ok(self.events.range(revision.saturating_add(1)..))
+        Ok(self.events.from(revision.saturating_add(1)))
     }
 
     /// Number of events.
     #[must_use]
     pub fn len(&self) -> u64 {
-        self.events.size() as u64
+        self.events.numbers().count() as u64
     }
 
     /// No event.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.events.is_empty()
+        self.events.numbers().is_empty()
     }
 
     /// The window as it is stored and sent, oldest first.
     pub fn records(&self) -> impl Iterator<Item = StoredEvent> + '_ {
-        self.events.iter().map(|(revision, event)| event.change(*revision).to_stored())
+        self.events.from(0).map(|(revision, event)| event.change(revision).to_stored())
     }
 
     /// The same, each encoded.
     pub fn encoded(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
-        let event = |(revision, event): (&u64, &Arc<Event>)| {
-            let head = StoredEvent { revision: *revision, at_ms: event.at_ms, ..StoredEvent::default() };
+        let event = |(revision, event): (u64, &Arc<Event>)| {
+            let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
             encode_event(&head, &event.by, (&event.old, &event.new))
         };
-        self.events.iter().map(event)
+        self.events.from(0).map(event)
     }
 
     /// Revision of the newest event, or where the window begins.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.events.last().map_or(self.compacted, |(revision, _)| *revision)
+        self.events.numbers().next_back().unwrap_or(self.compacted)
     }
 
     /// A window out of its records, in order, and its compaction point; records at or below that are passed over.
@@ -286,7 +284,7 @@ impl Restoring {
     }
 
     fn complete(&mut self, revision: u64, new: Packed) {
-        let Some(event) = self.history.events.get(&revision).cloned() else { return };
+        let Some(event) = self.history.events.get(revision).cloned() else { return };
         let (key, old, by) = (event.key.clone(), event.old.clone(), event.by.clone());
         self.history.bytes = self.history.bytes.saturating_sub(event.cost());
         let event = Event { at_ms: event.at_ms, key, old, new: Some(new), by, recent: Mutex::default() };
@@ -367,7 +365,7 @@ mod tests {
         for (revision, event) in (1..).zip(history.after(0).unwrap()) {
             assert_eq!(*event, change(revision, 0));
         }
-        let is_recent = |revision: u64| history.events.get(&revision).unwrap().recent.lock().unwrap().is_some();
+        let is_recent = |revision: u64| history.events.get(revision).unwrap().recent.lock().unwrap().is_some();
         assert!(!is_recent(count - RECENT) && is_recent(count - RECENT + 1));
         let (key, other) = (Key::new(Kind::Namespace, "", "x"), Key::new(Kind::Namespace, "", "y"));
         let found = |key: &Key| history.of(key, 7).unwrap().map(|change| change.revision).collect::<Vec<_>>();
@@ -387,10 +385,10 @@ mod tests {
         let history = restoring.finish(|_| None).unwrap();
         let place = |packed: &Option<Packed>| packed.as_ref().unwrap().bytes().as_ptr();
         for history in [&of(10), &history] {
-            let event = |revision: u64| history.events.get(&revision).unwrap();
+            let event = |revision: u64| history.events.get(revision).unwrap();
             assert!((1..10).all(|revision| place(&event(revision).new) == place(&event(revision + 1).old)));
         }
-        assert_eq!(place(&history.events.get(&10).unwrap().new), now.bytes().as_ptr());
+        assert_eq!(place(&history.events.get(10).unwrap().new), now.bytes().as_ptr());
     }
 
     #[test]
@@ -427,7 +425,7 @@ mod tests {
         #[test]
         fn events_stored_without_their_new_state_are_whole_again(count in 0_u64..100, cut in any::<u64>()) {
             let history = of(count);
-            let last = history.events.last().and_then(|(_, event)| event.new.clone());
+            let last = history.events.from(0).last().and_then(|(_, event)| event.new.clone());
             // What left the window is gone from the store, too.
             let mut restoring = Restoring::new(cut % (count + 1));
             for change in history.after(0).unwrap() {
@@ -437,7 +435,7 @@ mod tests {
             let kept = history.after(again.compacted()).unwrap().collect::<Vec<_>>();
             prop_assert_eq!(again.after(again.compacted()).unwrap().collect::<Vec<_>>(), kept);
             prop_assert_eq!(again.ended("x"), 0, "the namespace changed, and is there");
-            prop_assert_eq!(again.bytes, again.events.iter().map(|(_, event)| event.cost()).sum::<usize>());
+            prop_assert_eq!(again.bytes, again.events.from(0).map(|(_, event)| event.cost()).sum::<usize>());
         }
 
         #[test]

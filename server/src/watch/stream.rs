@@ -3,21 +3,22 @@
 //! Nothing is queued for a watcher but its socket's few messages: it reads the published window at its own pace, so a
 //! slow one costs nobody else anything and is told `Expired` when the window has passed it.
 
-use crate::api::framed::Framed;
 use crate::api::list::Selection;
 use crate::api::status;
+use crate::grpc::framed::Framed;
+use crate::grpc::stream::Outlet;
 use crate::machine::{Change, Packed, Snapshot};
+use crate::metrics::kept;
+use crate::seldom::seldom;
 use crate::watch::happened;
 use bytes::Bytes;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{EventType, Kind, WatchResponse};
-use fairlead_proto::wire::begin_field;
 use prost::Message as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -47,14 +48,32 @@ pub trait Lens: Send + Sync {
     fn bookmark(&self, revision: u64, initial_end: bool) -> Option<Self::Item>;
 }
 
+/// Where a watcher's items go.
+pub trait To<Item>: Sync {
+    /// Sends one, as soon as there is room. `None`: the watcher is gone.
+    fn tell(&self, item: Item) -> impl Future<Output = Option<()>> + Send;
+}
+
+impl To<Framed> for Outlet {
+    fn tell(&self, item: Framed) -> impl Future<Output = Option<()>> + Send {
+        self.send(item)
+    }
+}
+
+impl<Item: Send> To<Item> for mpsc::Sender<Result<Item, Status>> {
+    async fn tell(&self, item: Item) -> Option<()> {
+        self.send(Ok(item)).await.ok()
+    }
+}
+
 /// Who watches, from where.
-pub struct Watcher<L: Lens> {
+pub struct Watcher<L, T> {
     /// What it sees.
     pub lens: L,
     /// Changes after this revision; `None` = the current state first.
     pub from: Option<u64>,
     /// Where items go.
-    pub to: mpsc::Sender<Result<L::Item, Status>>,
+    pub to: T,
 }
 
 /// Counts an open watch.
@@ -74,43 +93,65 @@ impl Drop for Open {
     }
 }
 
-impl<L: Lens> Watcher<L> {
-    /// Runs until the watcher goes, the window has passed it, it may watch no longer (`lost` ends), or the server stops.
+impl<L: Lens> Watcher<L, mpsc::Sender<Result<L::Item, Status>>> {
+    /// [`Self::follow`] as a task of its own; why it ended is the last item.
     pub async fn run(
         self,
-        mut snapshots: watch::Receiver<Arc<Snapshot>>,
+        snapshots: watch::Receiver<Arc<Snapshot>>,
         lost: impl Future<Output = Status>,
         cancel: CancellationToken,
     ) {
-        let _open = Open::new();
+        let ended = tokio::select! {
+            () = seldom(self.to.closed()) => return,
+            ended = self.follow(snapshots, lost, &cancel) => ended,
+        };
+        let Err(why) = ended else { return };
         tokio::select! {
-            () = cancel.cancelled() => {
-                let _ = self.to.try_send(Err(Status::unavailable("server is shutting down: resume elsewhere")));
+            biased;
+            _ = self.to.send(Err(why)) => {}
+            () = cancel.cancelled() => {}
+        }
+    }
+}
+
+impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
+    /// Tells the watcher until it is gone.
+    ///
+    /// # Errors
+    /// The window has passed it, it may watch no longer (`lost` ends), or the server stops.
+    pub async fn follow(
+        &self,
+        mut snapshots: watch::Receiver<Arc<Snapshot>>,
+        lost: impl Future<Output = Status>,
+        cancel: &CancellationToken,
+    ) -> Result<(), Status> {
+        let _open = Open::new();
+        let ended = seldom(async {
+            tokio::select! {
+                () = cancel.cancelled() => Status::unavailable("server is shutting down: resume elsewhere"),
+                refused = lost => refused,
             }
-            refused = lost => {
-                let _ = self.to.try_send(Err(refused));
-            }
-            () = self.to.closed() => {}
-            () = self.deliver(&mut snapshots) => {}
+        });
+        tokio::select! {
+            biased;
+            why = ended => Err(why),
+            passed = self.deliver(&mut snapshots) => passed.map_or(Ok(()), Err),
         }
     }
 
-    async fn deliver(&self, snapshots: &mut watch::Receiver<Arc<Snapshot>>) {
-        let first = snapshots.borrow_and_update().clone();
-        if let Some(revision) = self.from.filter(|revision| *revision < self.lens.since()) {
-            let _ = self.to.send(Err(status::compacted(revision, self.lens.since()))).await;
-            return;
-        }
+    /// `Some`: the window has passed it.
+    async fn deliver(&self, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> Option<Status> {
         let mut last = match self.from {
+            Some(revision) if revision < self.lens.since() => {
+                return Some(status::compacted(revision, self.lens.since()));
+            }
             Some(revision) if mutant::is_on(Mutant::WatchResumesLate) => revision + 1,
             Some(revision) if mutant::is_on(Mutant::WatchRepeats) => revision.saturating_sub(1),
             Some(revision) => revision,
-            None => match self.initial(&first).await {
-                Some(revision) => revision,
-                None => return,
-            },
+            None => self.initial(snapshots).await?,
         };
-        let (mut told, mut mark_at) = (last, Instant::now() + BOOKMARK_EVERY);
+        let next_mark = || seldom(tokio::time::sleep(BOOKMARK_EVERY));
+        let (mut told, mut mark_at) = (last, next_mark());
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
             if snapshot.state.revision() > last {
@@ -118,8 +159,7 @@ impl<L: Lens> Watcher<L> {
                     Ok(changes) => changes,
                     Err(compacted) => {
                         metrics::counter!("fairlead_watch_expired_total").increment(1);
-                        let _ = self.to.send(Err(status::compacted(last, compacted.oldest))).await;
-                        return;
+                        return Some(status::compacted(last, compacted.oldest));
                     }
                 };
                 if mutant::is_on(Mutant::EarlyBookmark) {
@@ -128,32 +168,32 @@ impl<L: Lens> Watcher<L> {
                 for change in changes {
                     for item in self.lens.change(&change) {
                         told = change.revision;
-                        metrics::counter!("fairlead_watch_events_total").increment(1);
-                        if self.to.send(Ok(item)).await.is_err() {
-                            return;
-                        }
+                        kept!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
+                        self.to.tell(item).await?;
                     }
                 }
                 last = snapshot.state.revision();
             }
-            // Also while the cluster changes all the time, and nothing of it is told.
-            if Instant::now() >= mark_at {
-                if told < last {
-                    told = last;
-                    self.mark(last, false).await;
+            drop(snapshot);
+            tokio::select! {
+                biased; // Also while the cluster changes all the time, and nothing of it is told.
+                () = &mut mark_at => {
+                    if told < last {
+                        told = last;
+                        self.mark(last, false).await;
+                    }
+                    mark_at = next_mark();
                 }
-                mark_at = Instant::now() + BOOKMARK_EVERY;
-            }
-            if let Ok(Err(_)) = tokio::time::timeout_at(mark_at, snapshots.changed()).await {
-                return;
+                changed = snapshots.changed() => changed.ok()?,
             }
         }
     }
 
     /// The current state, closed by a bookmark. `None`: the watcher is gone.
-    async fn initial(&self, snapshot: &Snapshot) -> Option<u64> {
-        for item in self.lens.initial(snapshot) {
-            self.to.send(Ok(item)).await.ok()?;
+    async fn initial(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
+        let snapshot = snapshots.borrow().clone();
+        for item in self.lens.initial(&snapshot) {
+            self.to.tell(item).await?;
         }
         let revision = snapshot.state.revision();
         self.mark(revision, true).await;
@@ -163,7 +203,7 @@ impl<L: Lens> Watcher<L> {
     /// Sends a bookmark. A watcher that is gone is noticed elsewhere.
     async fn mark(&self, revision: u64, initial_end: bool) {
         if let Some(bookmark) = self.lens.bookmark(revision, initial_end) {
-            let _ = self.to.send(Ok(bookmark)).await;
+            self.to.tell(bookmark).await;
         }
     }
 }
@@ -234,9 +274,7 @@ impl Lens for Selection {
 
 /// A [`WatchResponse`] with an encoded object.
 fn event(kind: EventType, object: Bytes, revision: u64) -> Framed {
-    let mut rest = WatchResponse { r#type: kind as i32, revision, ..WatchResponse::default() }.encode_to_vec();
-    begin_field(OBJECT, object.len(), &mut rest);
-    Framed::new(&[rest.into(), object])
+    Framed::with_field((OBJECT, &object), &WatchResponse { r#type: kind as i32, revision, ..WatchResponse::default() })
 }
 
 #[cfg(test)]
@@ -484,5 +522,17 @@ mod tests {
         let metadata = object.metadata();
         assert_eq!((kind, metadata.labels["color"].as_str()), (EventType::Deleted, "red"));
         assert_eq!(metadata.revision, change.revision);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watcher_does_not_keep_the_state_that_it_began_with() {
+        let mut stage = Stage::new();
+        let first = Arc::downgrade(&stage.published.borrow());
+        let mut events = stage.watch(None);
+        assert!(next(&mut events).await.initial_events_end);
+        stage.put("web", 80);
+        stage.publish();
+        next(&mut events).await;
+        assert!(first.upgrade().is_none(), "with its whole window of events");
     }
 }

@@ -1,0 +1,190 @@
+//! A gRPC port, the clients' or the members': h2 with explicit limits, below tonic's services. Not tonic's own server, whose
+//! connections can be neither corked (`cork`) nor asked to make room, and whose streams take two tasks each (`stream`).
+//!
+//! `call` reads messages and `framed` writes them, for the calls that come most often.
+
+pub mod call;
+pub mod cork;
+pub mod framed;
+pub mod stream;
+mod together;
+
+use crate::http::{KEEPALIVE, MAX_HEADERS};
+use crate::pki::listener::Connection;
+use crate::seats::{Seat, Seats, UnderWay};
+use crate::seldom::seldom;
+use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
+use h2::server::Builder;
+use h2::{Ping, PingPong};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+
+/// Bytes under way of one stream, and of a connection.
+pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
+pub(crate) const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// Streams of one connection that were reset before they were looked at: who opens and resets them as fast as it can
+/// (CVE-2023-44487) is cut off.
+const MAX_RESETS: usize = 20;
+/// Streams of one connection that were reset for what its client did wrong (RUSTSEC-2024-0003).
+const MAX_FAULTS: usize = 1_024;
+
+/// What a port takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Connections at once; for whoever comes then, one without a call makes room.
+    pub connections: usize,
+    /// Calls of one connection at once.
+    pub streams: u32,
+    /// So many of them are tasks of their own, which answer soonest; further ones run `together`.
+    pub tasks: usize,
+    /// Bytes of a frame.
+    pub frame: u32,
+}
+
+impl Limits {
+    /// The clients' port. Fewer connections than a listener takes, which counts those that wait for a seat, too.
+    pub const CLIENTS: Self = Self { connections: 16_000, streams: 1_024, tasks: 2, frame: 16 * 1024 };
+    /// The members' port. Each frame costs its sender a system call.
+    pub const MEMBERS: Self = Self { streams: 65_536, tasks: usize::MAX, frame: 256 * 1024, ..Self::CLIENTS };
+}
+
+/// Services that are always ready, as tonic's are.
+pub trait Services:
+    Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static
+{
+}
+
+impl<S> Services for S where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + 'static
+{
+}
+
+/// Serves until cancelled, and then until the calls under way have ended. Services find the `Caller` in each request.
+pub async fn serve(
+    mut connections: impl Stream<Item = Connection> + Unpin,
+    (services, limits): (impl Services, Limits),
+    cancel: CancellationToken,
+) {
+    let (seats, open) = (Seats::new(limits.connections), TaskTracker::new());
+    loop {
+        let next = async { Some((connections.next().await?, seats.take().await)) };
+        let Some(Some(seated)) = cancel.run_until_cancelled(next).await else { break };
+        open.spawn(serve_one(seated, (services.clone(), limits), cancel.clone()));
+    }
+    drop((connections, services));
+    open.close();
+    open.wait().await;
+}
+
+async fn serve_one(
+    (connection, seat): (Connection, Seat),
+    (mut services, limits): (impl Services, Limits),
+    cancel: CancellationToken,
+) {
+    let caller = connection.caller();
+    let (corked, cork) = cork::corked(connection);
+    let (further, coming) = mpsc::unbounded_channel();
+    let served = async {
+        let handshake = tokio::time::timeout(2 * KEEPALIVE, http2(limits).handshake(corked));
+        let mut calls = Box::pin(cancel.run_until_cancelled(handshake)).await?.ok()?.ok()?;
+        let mut gone = seldom(gone(calls.ping_pong()?, || cork.heard()));
+        let mut stops = seldom(cancel.cancelled()).fuse();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut gone => return Some(()),
+                () = &mut stops => calls.graceful_shutdown(),
+                next = calls.accept() => {
+                    let ((mut request, to), under_way) = (next?.ok()?, UnderWay::new(seat.requests.clone()));
+                    request.extensions_mut().insert(caller.clone());
+                    let answer = call(&mut services, request.map(|body| Body::new(stream::Incoming(body))));
+                    let answer = stream::answer(answer, to).map(|_| drop(under_way));
+                    match seat.requests.load(Ordering::Relaxed) {
+                        // HTTP/2 doesn't count those that were reset, and haven't noticed yet.
+                        count if count > 2 * limits.streams as usize => return None,
+                        count if count > limits.tasks => further.send(Box::pin(answer)).ok()?,
+                        _ => drop(tokio::spawn(answer)),
+                    }
+                }
+            }
+        }
+    };
+    let mut served = pin!(cork.around(Box::pin(served)));
+    // In no fixed order: each of them can use up the task's whole turn, every time.
+    tokio::select! {
+        () = together::run(coming) => {}
+        // Its last answer may not have gone out yet.
+        () = seldom(seat.wanted.cancelled()) => drop(served.as_mut().now_or_never()),
+        _ = &mut served => {}
+    }
+}
+
+/// Calls a service, within the time that the client gives it.
+fn call<S: Services>(
+    services: &mut S,
+    request: http::Request<Body>,
+) -> impl Future<Output = http::Response<Body>> + Send + use<S> {
+    let within = request.headers().get("grpc-timeout").and_then(|value| timeout(value.to_str().ok()?));
+    let answer = services.call(request).unwrap_or_else(|never| match never {});
+    let late = |_| Status::deadline_exceeded("the call's time is over").into_http();
+    match within {
+        Some(within) => tokio::time::timeout(within, answer).unwrap_or_else(late).boxed().left_future(),
+        None => answer.right_future(),
+    }
+}
+
+/// Ends when a client that has long been silent doesn't answer a ping.
+async fn gone(mut pings: PingPong, heard: impl Fn() -> Instant) {
+    loop {
+        let before = heard();
+        tokio::time::sleep_until(before + KEEPALIVE).await;
+        if heard() == before && !matches!(tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+        {
+            return;
+        }
+    }
+}
+
+fn http2(limits: Limits) -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_send_buffer_size(stream::BUFFER)
+        .max_concurrent_streams(limits.streams)
+        .max_frame_size(limits.frame)
+        .max_header_list_size(MAX_HEADERS)
+        .max_pending_accept_reset_streams(MAX_RESETS)
+        .max_local_error_reset_streams(Some(MAX_FAULTS));
+    builder
+}
+
+/// The time that a client gives its call ("Timeout" of gRPC over HTTP/2); `None`: the text is none.
+fn timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1).filter(|digits| *digits <= 8)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,196 @@
+//! A port from outside: real sockets, h2's client, and a service that does what its path says.
+
+use super::*;
+use crate::grpc::framed::{Framed, Sends};
+use crate::pki::listener::{Port, Security, connections};
+use bytes::Bytes;
+use h2::client::SendRequest;
+use h2::{RecvStream, SendStream};
+use std::net::SocketAddr;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// Messages of `/many`, and the bytes of each on the wire.
+const MANY: usize = 5_000;
+const EACH: usize = 1_008;
+
+struct Served {
+    address: SocketAddr,
+    /// For each call: a word for each message that it sent, until it is dropped.
+    calls: mpsc::UnboundedReceiver<mpsc::UnboundedReceiver<()>>,
+    cancel: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+async fn respond(path: String, sent: mpsc::UnboundedSender<()>) -> http::Response<Body> {
+    let count = match path.as_str() {
+        "/never" => std::future::pending().await,
+        "/many" => MANY,
+        "/one" => 1,
+        "/panic" => panic!("a fault of this call"),
+        _ => 0,
+    };
+    let sends = move |to: stream::Outlet| async move {
+        for _ in 0..count {
+            to.send(Framed::of(&"x".repeat(1_000))).await;
+            let _ = sent.send(());
+        }
+        if count == 0 { std::future::pending().await } else { Ok(()) }
+    };
+    framed::many(|to| std::future::ready(Ok(Box::pin(sends(to)) as Sends))).await
+}
+
+impl Served {
+    async fn start() -> Self {
+        Self::with_tasks(0).await
+    }
+
+    async fn with_tasks(tasks: usize) -> Self {
+        let port = Port::open(([127, 0, 0, 1], 0).into()).await.unwrap();
+        let (address, cancel, (called, calls)) =
+            (port.local_addr().unwrap(), CancellationToken::new(), mpsc::unbounded_channel());
+        let service = tower::service_fn(move |request: http::Request<Body>| {
+            let (sent, call) = mpsc::unbounded_channel();
+            called.send(call).unwrap();
+            respond(request.uri().path().to_owned(), sent).map(Ok::<_, Infallible>).boxed()
+        });
+        let limits = Limits { connections: 2, tasks, ..Limits::CLIENTS };
+        let task = tokio::spawn(serve(connections(port, Security::Plain), (service, limits), cancel.clone()));
+        Self { address, calls, cancel, task }
+    }
+
+    async fn connect(&self) -> SendRequest<Bytes> {
+        let stream = TcpStream::connect(self.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let mut builder = h2::client::Builder::new();
+        let (client, connection) = builder.initial_connection_window_size(1 << 20).handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        client
+    }
+}
+
+async fn begin(
+    client: &SendRequest<Bytes>,
+    path: &str,
+    within: &str,
+) -> (h2::client::ResponseFuture, SendStream<Bytes>) {
+    let request = http::Request::post(format!("http://x{path}")).header("grpc-timeout", within).body(()).unwrap();
+    client.clone().ready().await.unwrap().send_request(request, true).unwrap()
+}
+
+async fn ask(client: &SendRequest<Bytes>, path: &str) -> RecvStream {
+    begin(client, path, "").await.0.await.unwrap().into_body()
+}
+
+/// Bytes of an answer that ends well.
+async fn read(mut answer: RecvStream) -> usize {
+    let mut bytes = 0;
+    while let Some(piece) = answer.data().await.transpose().unwrap() {
+        bytes += piece.len();
+        answer.flow_control().release_capacity(piece.len()).unwrap();
+    }
+    assert_eq!(answer.trailers().await.unwrap().unwrap()["grpc-status"], "0");
+    bytes
+}
+
+#[tokio::test]
+async fn who_reads_nothing_is_sent_little_holds_up_nobody_and_loses_nothing() {
+    for tasks in [0, 1, 2] {
+        let mut served = Served::with_tasks(tasks).await;
+        let client = served.connect().await;
+        let slow = ask(&client, "/many").await;
+        assert_eq!(read(ask(&client, "/many").await).await, MANY * EACH);
+        let sent = served.calls.recv().await.unwrap().len();
+        assert!(sent < 100, "a window of 64 KiB, and a credit: {sent}");
+        assert_eq!(read(slow).await, MANY * EACH);
+    }
+}
+
+#[tokio::test]
+async fn a_call_is_dropped_with_its_stream_or_its_connection_whatever_it_waits_for() {
+    for (path, tasks) in ["/never", "/idle", "/many"].into_iter().flat_map(|path| [(path, 0), (path, 2)]) {
+        let mut served = Served::with_tasks(tasks).await;
+        let (client, connection) =
+            h2::client::handshake(TcpStream::connect(served.address).await.unwrap()).await.unwrap();
+        let connection = tokio::spawn(connection);
+        for hangs_up in [false, true] {
+            let (_answer, mut request) = begin(&client, path, "").await;
+            let mut call = served.calls.recv().await.unwrap();
+            if hangs_up {
+                connection.abort()
+            } else {
+                request.send_reset(h2::Reason::CANCEL)
+            }
+            while tokio::time::timeout(KEEPALIVE, call.recv()).await.unwrap().is_some() {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_call_ends_when_its_time_is_over() {
+    let served = Served::start().await;
+    let client = served.connect().await;
+    let late = begin(&client, "/never", "10m").await.0.await.unwrap();
+    assert_eq!(late.headers()["grpc-status"], "4");
+}
+
+#[tokio::test]
+async fn on_a_full_port_a_connection_without_a_call_makes_room_and_one_with_a_stream_stays() {
+    let served = Served::start().await;
+    let busy = ask(&served.connect().await, "/many").await;
+    let (mut idle, begun) = (TcpStream::connect(served.address).await.unwrap(), Instant::now());
+    assert_eq!(read(ask(&served.connect().await, "/one").await).await, EACH);
+    idle.read_to_end(&mut Vec::new()).await.unwrap();
+    assert!(begun.elapsed() < 2 * KEEPALIVE, "it only ended as all silent ones do");
+    assert_eq!(read(busy).await, MANY * EACH);
+}
+
+#[tokio::test]
+async fn a_port_that_stops_ends_the_calls_under_way_first() {
+    for tasks in [0, 2] {
+        let served = Served::with_tasks(tasks).await;
+        let client = served.connect().await;
+        let answer = ask(&client, "/many").await;
+        served.cancel.cancel();
+        assert_eq!(read(answer).await, MANY * EACH);
+        served.task.await.unwrap();
+        assert!(TcpStream::connect(served.address).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn of_two_silent_clients_the_one_that_answers_no_ping_is_hung_up_on() {
+    let served = Served::start().await;
+    let alive = served.connect().await;
+    read(ask(&alive, "/one").await).await;
+    let mut dead = TcpStream::connect(served.address).await.unwrap();
+    dead.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    // In small steps: a paused clock doesn't wait for sockets.
+    tokio::time::pause();
+    for _ in 0..6_000 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    tokio::time::resume();
+    tokio::time::timeout(KEEPALIVE, dead.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+    assert_eq!(read(ask(&alive, "/one").await).await, EACH);
+}
+
+#[tokio::test]
+async fn more_calls_than_one_turn_takes_are_all_answered_beside_one_that_panics() {
+    let served = Served::start().await;
+    let client = served.connect().await;
+    assert!(begin(&client, "/panic", "").await.0.await.is_err());
+    let calls = (0..1_000).map(async |_| read(ask(&client, "/one").await).await);
+    assert_eq!(futures::future::join_all(calls).await, [EACH; 1_000]);
+}
+
+#[test]
+fn a_timeout_is_up_to_eight_digits_and_a_unit() {
+    assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));
+    assert_eq!(timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
+    for wrong in ["", "S", "5", "5s", "-1S", "123456789S", "5µ"] {
+        assert_eq!(timeout(wrong), None, "{wrong}");
+    }
+}

@@ -1,0 +1,56 @@
+//! What seldom happens, waited for beside what happens all the time. A task looks at everything that it waits for whenever it is
+//! woken: with thousands of streams, that is thousands of turns at the lock of one token for each change.
+
+use futures::task::AtomicWaker;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+
+/// The same future, polled only when it was woken itself.
+pub fn seldom<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
+    let mut future = Box::pin(future);
+    let woken = Arc::new(Woken { is: AtomicBool::new(true), task: AtomicWaker::new() });
+    let waker = Waker::from(woken.clone());
+    poll_fn(move |cx| {
+        woken.task.register(cx.waker());
+        if !woken.is.swap(false, Ordering::AcqRel) {
+            return Poll::Pending;
+        }
+        future.as_mut().poll(&mut Context::from_waker(&waker))
+    })
+}
+
+struct Woken {
+    is: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.is.store(true, Ordering::Release);
+        self.task.wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn it_is_polled_at_first_and_when_it_is_woken() {
+        let (say, mut said) = tokio::sync::oneshot::channel();
+        let mut polls = 0;
+        let mut rare = seldom(poll_fn(|cx| {
+            polls += 1;
+            said.poll_unpin(cx)
+        }));
+        for _ in 0..10 {
+            assert_eq!((&mut rare).now_or_never(), None);
+        }
+        tokio::spawn(async move { say.send(7) });
+        assert_eq!(rare.await, Ok(7));
+        assert_eq!(polls, 2);
+    }
+}
