@@ -32,8 +32,9 @@ fn a_full_store_takes_only_deletions_and_has_room_again_after_them() {
     });
     let refused = refused.expect("a quota of 1 MiB takes 40 objects of 200 KB");
     assert!(refused.contains("no room for more") && refused.contains("--quota-mib"), "{refused}");
-    let said = alarms(&cluster);
-    assert!(said.len() == 1 && said[0].contains("only deleting is possible"), "{said:?}");
+    // Members look at different moments: until all have seen the last write, they name different sizes.
+    let said = eventually("one alarm", || Some(alarms(&cluster)).filter(|said| said.len() == 1));
+    assert!(said[0].contains("only deleting is possible"), "{said:?}");
     // What is there is served and can be deleted.
     cluster.ok(&["get", "service", "large-0"], "");
     // All of them: on a busy machine more got in than the quota, before it was noticed.
