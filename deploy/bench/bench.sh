@@ -12,7 +12,7 @@
 # Usage: bench.sh FAIRLEAD PROGRAMS   (the binary, and the folder of the load programs). SECONDS_EACH, CLIENTS, WATCHERS, NODES,
 # TURNS, FAILOVERS, SERVICES and FILLED override.
 set -euo pipefail
-fairlead=$1 load=$2/load fan=$2/fan kube=$2/kube size=$2/size
+readonly fairlead=$1 load=$2/load fan=$2/fan kube=$2/kube size=$2/size
 each=${SECONDS_EACH:-4} clients=${CLIENTS:-1,16,128,512} sizes=${SERVICES:-1000 5000}
 watchers=${WATCHERS:-1,1000,10000} nodes=${NODES:-1000,5000}
 filled=${FILLED:-10000:20000 10000:100000}
@@ -82,7 +82,8 @@ for case in fairlead: etcd: fairlead:planned; do
   found "$what" 3
   for _ in $(seq "${FAILOVERS:-20}"); do
     sleep 3
-    said=$("$load" failover --on "$what" --servers "$servers" --pids "$(IFS=,; echo "${members[*]}")" ${planned:+--planned})
+    # The shell would tell of each process that is killed; what the program says is kept.
+    { said=$("$load" failover --on "$what" --servers "$servers" --pids "$(IFS=,; echo "${members[*]}")" ${planned:+--planned} 2>&3); } 3>&2 2> /dev/null
     times+=("${said% *}")
     wait "${said#* }" 2> /dev/null || true
     for i in 0 1 2; do [ "${members[i]}" != "${said#* }" ] || { "server_${what:0:1}" "$i"; members[i]=${pids[-1]}; }; done
@@ -108,7 +109,7 @@ for streams in 500 1; do
 done
 
 echo "== endpoint change, one server and one agent in a network namespace, $(iptables --version), $(nft --version)"
-for size in $sizes; do
+for count in $sizes; do
   for mode in iptables nftables; do
     netns="fl-bench-$$"
     ip netns add "$netns"
@@ -116,18 +117,18 @@ for size in $sizes; do
     for a in 10.244.0.1 10.244.0.2; do ip -n "$netns" addr add "$a/32" dev lo; done
     ip -n "$netns" route add 10.96.0.0/12 dev lo src 10.244.0.1
     ip -n "$netns" route add 10.245.0.0/16 dev lo src 10.244.0.1
-    start ip netns exec "$netns" "$fairlead" --insecure server --name b1 --data-dir "$work/s$size$mode" --listen-dns 127.0.0.1:7453
+    start ip netns exec "$netns" "$fairlead" --insecure server --name b1 --data-dir "$work/s$count$mode" --listen-dns 127.0.0.1:7453
     wait_for ip netns exec "$netns" "$fairlead" --insecure --server 127.0.0.1:7400 get ns default
     start ip netns exec "$netns" "$fairlead" --insecure --server 127.0.0.1:7400 agent --node-name bench --mode "$mode" \
-      --state-dir "$work/a$size$mode" --node-ip 10.244.0.1 --renew-seconds 1 --grace-seconds 30
+      --state-dir "$work/a$count$mode" --node-ip 10.244.0.1 --renew-seconds 1 --grace-seconds 30
     agent_pid=${pids[-1]}
-    ip netns exec "$netns" "$load" endpoint --server 127.0.0.1:7400 --services "$size" --rounds 20 | sed "s/^/$mode /"
-    echo "$mode $(printf %6d "$size") services: the agent holds $(awk '/^VmRSS/ {printf "%.1f MiB", $2 / 1024}' "/proc/$agent_pid/status")"
+    ip netns exec "$netns" "$load" endpoint --server 127.0.0.1:7400 --services "$count" --rounds 20 | sed "s/^/$mode /"
+    echo "$mode $(printf %6d "$count") services: the agent holds $(awk '/^VmRSS/ {printf "%.1f MiB", $2 / 1024}' "/proc/$agent_pid/status")"
     if [ "$mode" = iptables ]; then
       ip netns exec "$netns" iptables-save > "$work/rules"
       from=$(date +%s%N)
       ip netns exec "$netns" iptables-restore < "$work/rules"
-      echo "iptables $(printf %6d "$size") services: a full iptables-restore of the same $(grep -c '^-A' "$work/rules") rules takes $((($(date +%s%N) - from) / 1000000)) ms"
+      echo "iptables $(printf %6d "$count") services: a full iptables-restore of the same $(grep -c '^-A' "$work/rules") rules takes $((($(date +%s%N) - from) / 1000000)) ms"
     fi
     stop_all
     ip netns del "$netns"
