@@ -27,15 +27,16 @@ struct Served {
 async fn respond(path: String, sent: mpsc::UnboundedSender<()>) -> http::Response<Body> {
     let count = match path.as_str() {
         "/never" => std::future::pending().await,
-        "/many" => MANY,
+        "/many" | "/offered" => MANY,
         "/one" => 1,
         "/panic" => panic!("a fault of this call"),
         _ => 0,
     };
     let sends = move |to: stream::Outlet| async move {
         for _ in 0..count {
-            to.send(Framed::of(&"x".repeat(1_000))).await;
-            let _ = sent.send(());
+            let message = Framed::of(&"x".repeat(1_000));
+            let taken = if path == "/offered" { to.try_send(message) } else { to.send(message).await };
+            let _ = taken.map(|()| sent.send(()));
         }
         if count == 0 { std::future::pending().await } else { Ok(()) }
     };
@@ -106,6 +107,19 @@ async fn who_reads_nothing_is_sent_little_holds_up_nobody_and_loses_nothing() {
         assert!(sent < 100, "a window of 64 KiB, and a credit: {sent}");
         assert_eq!(read(slow).await, MANY * EACH);
     }
+}
+
+/// A session that waited to ask its node a question heard no heartbeats meanwhile.
+#[tokio::test]
+async fn what_is_only_offered_does_not_wait_for_who_reads_nothing() {
+    let mut served = Served::start().await;
+    let slow = ask(&served.connect().await, "/offered").await;
+    let (mut call, mut sent) = (served.calls.recv().await.unwrap(), 0);
+    while tokio::time::timeout(KEEPALIVE, call.recv()).await.unwrap().is_some() {
+        sent += 1;
+    }
+    assert!((1..100).contains(&sent), "{sent}");
+    assert_eq!(read(slow).await, sent * EACH);
 }
 
 #[tokio::test]
