@@ -83,9 +83,11 @@ for case in fairlead: etcd: fairlead:planned; do
   for _ in $(seq "${FAILOVERS:-20}"); do
     sleep 3
     # The shell would tell of each process that is killed; what the program says is kept.
-    { said=$("$load" failover --on "$what" --servers "$servers" --pids "$(IFS=,; echo "${members[*]}")" ${planned:+--planned} 2>&3); } 3>&2 2> /dev/null
+    {
+      said=$("$load" failover --on "$what" --servers "$servers" --pids "$(IFS=,; echo "${members[*]}")" ${planned:+--planned} 2>&3)
+      wait "${said#* }" || true
+    } 3>&2 2> /dev/null
     times+=("${said% *}")
-    wait "${said#* }" 2> /dev/null || true
     for i in 0 1 2; do [ "${members[i]}" != "${said#* }" ] || { "server_${what:0:1}" "$i"; members[i]=${pids[-1]}; }; done
   done
   printf '%s\n' "${times[@]}" | sort -n | awk -v what="$what, ${planned:-killed}" '{t[NR] = $1} END {printf "%-17s: best %.0f ms, median %.0f ms, worst %.0f ms of %d\n", what, t[1], t[int((NR + 1) / 2)], t[NR], NR}'
@@ -122,6 +124,7 @@ for count in $sizes; do
     start ip netns exec "$netns" "$fairlead" --insecure --server 127.0.0.1:7400 agent --node-name bench --mode "$mode" \
       --state-dir "$work/a$count$mode" --node-ip 10.244.0.1 --renew-seconds 1 --grace-seconds 30
     agent_pid=${pids[-1]}
+    wait_for ip netns exec "$netns" "$fairlead" --insecure --server 127.0.0.1:7400 get node bench
     ip netns exec "$netns" "$load" endpoint --server 127.0.0.1:7400 --services "$count" --rounds 20 | sed "s/^/$mode /"
     echo "$mode $(printf %6d "$count") services: the agent holds $(awk '/^VmRSS/ {printf "%.1f MiB", $2 / 1024}' "/proc/$agent_pid/status")"
     if [ "$mode" = iptables ]; then
