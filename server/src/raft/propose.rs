@@ -20,8 +20,9 @@ pub(crate) const MAX_PROPOSALS: usize = 4_096;
 /// Time for all of it: finding a leader, being decided, being applied here.
 pub(crate) const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 const NO_QUORUM: &str = "no quorum confirmed the write within 5 s";
-/// Pause before a member is asked again, unless another leads meanwhile.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// First and longest pause before a member is asked again, unless another leads meanwhile. It doubles: one that was just elected
+/// refuses until a quorum has answered it, which is soon, and no change of leadership tells of that.
+const LOOK_AGAIN: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
 /// An outcome with the index of its entry.
 pub(crate) type Committed = Result<(Outcome, u64), ProposeError>;
@@ -60,6 +61,7 @@ impl Consensus {
         let until = Instant::now() + DECIDED_WITHIN;
         let mut refusal = String::from("no leader is elected");
         let mut leadership = self.subscribe_leadership();
+        let (mut pause, longest) = LOOK_AGAIN;
         loop {
             let leader = timeout_at(until, leadership.wait_for(Option::is_some)).await;
             let Some(leader) = leader.ok().and_then(Result::ok).and_then(|leader| *leader) else {
@@ -75,7 +77,8 @@ impl Consensus {
                     return Err(ProposeError::Unknown(why.into()));
                 }
             }
-            let _ = timeout(LOOK_AGAIN, leadership.changed()).await;
+            let _ = timeout(pause, leadership.changed()).await;
+            pause = longest.min(2 * pause);
             if Instant::now() >= until || self.inner.cancel.is_cancelled() {
                 return Err(ProposeError::NotProposed(refusal));
             }
