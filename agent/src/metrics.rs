@@ -1,5 +1,5 @@
 //! The agent's metrics: their fixed names, and what they say; those that kube-proxy has keep its names, so that its
-//! dashboards work. METRICS.md lists them for people; a test keeps the two, and what a running agent shows, the same.
+//! dashboards work. docs/metrics.md lists them for people; a test keeps the two, and what a running agent shows, the same.
 
 use fairlead_proto::metric::{Metric, counter, gauge, histogram};
 use std::time::SystemTime;

@@ -96,7 +96,7 @@ fn steps(text: &str) -> Vec<Step> {
     steps
 }
 
-/// The row of KUBERNETES.md that a command belongs to.
+/// The row of docs/kubernetes.md that a command belongs to.
 fn row(arguments: &str) -> &str {
     let has = |word: &str| arguments.split_whitespace().any(|one| one == word || one.starts_with(&format!("{word}=")));
     let mut words = arguments.split_whitespace();

@@ -1,4 +1,4 @@
-//! Names of metrics are a promise: the tables, METRICS.md, the sources and what running processes show are the same.
+//! Names of metrics are a promise: the tables, docs/metrics.md, the sources and what running processes show are the same.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod common;
@@ -32,9 +32,9 @@ fn the_list_for_people_is_the_one_of_the_code() {
         table("Server (`--listen-metrics`, with a client certificate)", SERVER),
         table("Agent (`--listen-metrics`)", AGENT)
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../METRICS.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
     let found = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(found == wanted, "METRICS.md should be:\n{wanted}");
+    assert!(found == wanted, "docs/metrics.md should be:\n{wanted}");
 }
 
 fn sources(folder: &Path, all: &mut Vec<String>) {

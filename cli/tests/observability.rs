@@ -61,8 +61,8 @@ fn names(expression: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_metric_is_shown_or_watched_and_no_other() {
-    // As METRICS.md lists them; a histogram is three series.
-    let listed = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../METRICS.md"));
+    // As docs/metrics.md lists them; a histogram is three series.
+    let listed = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md"));
     let mut series = BTreeMap::new();
     for row in listed.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();

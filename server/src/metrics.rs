@@ -1,4 +1,4 @@
-//! The server's metrics: their fixed names, and what they say. METRICS.md lists them for people; a test keeps the two, and
+//! The server's metrics: their fixed names, and what they say. docs/metrics.md lists them for people; a test keeps the two, and
 //! what a running server shows, the same.
 //!
 //! Counters and histograms are moved where things happen; gauges are read when somebody asks (`sample`).

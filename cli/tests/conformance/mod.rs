@@ -1,4 +1,4 @@
-//! What runs of Kubernetes' clients found, as KUBERNETES.md shows it. Each client's last run is kept in a file beside this one
+//! What runs of Kubernetes' clients found, as docs/kubernetes.md shows it. Each client's last run is kept in a file beside this one
 //! (`CLIENT.txt`), and the document's table is made of these files. A run that finds something else fails; with
 //! `FAIRLEAD_WRITE_DOCS=1` it writes its file and the table anew.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
@@ -65,7 +65,7 @@ pub struct Found(BTreeMap<String, BTreeSet<String>>);
 impl Found {
     /// A row was seen to do what Kubernetes does.
     pub fn works(&mut self, row: &str) {
-        assert!(ROWS.iter().any(|(name, _)| *name == row), "KUBERNETES.md has no row {row:?} (cli/tests/conformance)");
+        assert!(ROWS.iter().any(|(name, _)| *name == row), "docs/kubernetes.md has no row {row:?} (cli/tests/conformance)");
         self.0.entry(row.to_owned()).or_default();
     }
 
@@ -156,9 +156,9 @@ fn number(notes: &mut Vec<String>, how: &str) -> usize {
     notes.len()
 }
 
-/// KUBERNETES.md has the table that the kept runs make; or gets it.
+/// docs/kubernetes.md has the table that the kept runs make; or gets it.
 pub fn check_document() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../KUBERNETES.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/kubernetes.md");
     // Runs of several clients may end at once.
     let lock = std::fs::File::open(&path).unwrap();
     lock.lock().unwrap();
@@ -169,6 +169,6 @@ pub fn check_document() {
     if writes() {
         std::fs::write(&path, format!("{before}{BEGIN}{made}{END}{after}")).unwrap();
     } else {
-        assert_eq!(committed, made, "KUBERNETES.md is stale: FAIRLEAD_WRITE_DOCS=1 writes it");
+        assert_eq!(committed, made, "docs/kubernetes.md is stale: FAIRLEAD_WRITE_DOCS=1 writes it");
     }
 }

@@ -100,7 +100,7 @@ mod tests {
 
     #[test]
     fn every_topic_is_a_section_of_the_document() {
-        let document = include_str!("../../../../CHECKS.md");
+        let document = include_str!("../../../../docs/CHECKS.md");
         let anchor = |line: &str| line.strip_prefix("### ").map(|title| title.to_lowercase().replace(' ', "-"));
         let sections: BTreeSet<String> = document.lines().filter_map(anchor).collect();
         let topics: BTreeSet<String> = topic::ALL.iter().map(|one| (*one).to_owned()).collect();
