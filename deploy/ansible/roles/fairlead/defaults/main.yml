@@ -5,7 +5,7 @@ fairlead_file: ""
 fairlead_address: "{{ ansible_host | default(inventory_hostname) }}"
 # A host that is about to be removed.
 fairlead_without: ""
-# An older package may be installed over a newer one. The servers' data may not allow it: see README.md, Upgrade and rollback.
+# Allow an older package to replace a newer one. It may not start on newer data: see "Rollback" in docs/ansible.md.
 fairlead_downgrade: false
 # How often a check is tried, three seconds apart.
 fairlead_check_tries: 20
