@@ -139,8 +139,8 @@ async fn hold_up(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
 
 /// Runs until a signal; stopping removes no rule.
 pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
-    let file: AgentArgs = match &global.config {
-        named if args.command.is_some() => settings::of_running(named.as_deref(), Path::new(SETTINGS))?,
+    let file: AgentArgs = match global.settings_file() {
+        named if args.command.is_some() => settings::of_running(named, Path::new(SETTINGS))?,
         Some(path) => settings::read(path)?,
         None => AgentArgs::default(),
     };

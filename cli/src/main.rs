@@ -10,7 +10,8 @@ mod settings;
 mod systemd;
 mod telemetry;
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -55,7 +56,7 @@ enum Command {
 fn main() -> ExitCode {
     let matches = Cli::command().try_get_matches();
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
-    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
         Err(said) => {
             let _ = said.print();
@@ -75,6 +76,12 @@ fn main() -> ExitCode {
     // Blocking tasks (a probe's connect, say) must not hold the exit up.
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     code
+}
+
+fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
+    let mut cli = Cli::from_arg_matches(matches)?;
+    cli.global.config_from_env = matches.value_source("config") == Some(ValueSource::EnvVariable);
+    Ok(cli)
 }
 
 fn runtime(command: &Command) -> std::io::Result<Runtime> {

@@ -124,7 +124,7 @@ pub struct ServerArgs {
 
 /// Runs until a signal.
 pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
-    let file: ServerArgs = match &global.config {
+    let file: ServerArgs = match global.settings_file() {
         Some(path) => settings::read(path)?,
         None => ServerArgs::default(),
     };

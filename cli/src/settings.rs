@@ -17,11 +17,7 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text =
         std::fs::read_to_string(path).with_context(|| format!("can't read the configuration {}", path.display()))?;
     toml::from_str(&text).with_context(|| {
-        let hint = if is_by_variable(path) {
-            " (FAIRLEAD_CONFIG names it; is it a client's? --config FILE overrides it)"
-        } else {
-            ""
-        };
+        let hint = if is_by_variable(path) { " (FAIRLEAD_CONFIG names it; --config FILE overrides that)" } else { "" };
         format!("the configuration {} is not valid{hint}", path.display())
     })
 }

@@ -1,4 +1,5 @@
-//! Which servers to ask: flags and variables, else the client configuration (a file in kubeconfig's shape), else loopback.
+//! Which servers to ask: flags and variables, else the client configuration (a file in kubeconfig's shape), else a running
+//! `fairlead dev`, else loopback.
 //!
 //! Invariant: plaintext is spoken only where somebody asked for it, by --insecure or by the file's `insecure-plaintext`.
 
@@ -384,6 +385,25 @@ pub fn dev_config(servers: &[String]) -> Value {
     })
 }
 
+/// Returns the configuration of a running `fairlead dev`, if there is one.
+pub fn of_running_dev() -> Option<ClientConfig> {
+    let instance = crate::dev::discovery::find()?;
+    serde_json::from_value(dev_config(&[instance.server.to_string()])).ok()
+}
+
+/// Returns true if a file is meant as a client configuration.
+///
+/// The name decides for a file that cannot be opened: it may be another user's, or relative to another directory.
+pub fn is_client_config(path: &Path) -> bool {
+    // Only regular files are opened here: a pipe can be read only once.
+    if !path.is_file() || std::fs::File::open(path).is_err() {
+        return path
+            .extension()
+            .is_some_and(|found| ["yaml", "yml", "json", "kubeconfig"].iter().any(|one| found == *one));
+    }
+    read_value(path).is_ok_and(|value| value["kind"] == "Config" || value.get("clusters").is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -482,6 +502,28 @@ mod tests {
                 resolve(&Given { servers: &servers, insecure: true, ..Given::default() }, None).is_err(),
                 "{server}"
             );
+        }
+    }
+
+    #[test]
+    fn client_configurations_are_distinguished_from_settings_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let json = dev_config(&[]).to_string();
+        for (name, content, expected) in [
+            ("admin.yaml", Some(FILE), true),
+            ("no-extension", Some(SECURE), true),
+            ("client.json", Some(json.as_str()), true),
+            ("missing.yaml", None, true),
+            ("agent.toml", Some("server = [\"h1:7400\"]\n"), false),
+            ("toml.yaml", Some("name = \"clusters: n1\"\n"), false),
+            ("settings.yaml", Some("name: n1\n"), false),
+            ("broken.toml", Some("name = \n"), false),
+            ("empty.toml", Some(""), false),
+            ("missing.toml", None, false),
+        ] {
+            let path = dir.path().join(name);
+            content.inspect(|content| std::fs::write(&path, content).unwrap());
+            assert_eq!(is_client_config(&path), expected, "{name}");
         }
     }
 

@@ -57,6 +57,9 @@ pub struct Global {
     /// Configuration file: contexts in kubeconfig's shape (for server and agent: their settings, TOML)
     #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
+    /// True if [`Self::config`] came from `FAIRLEAD_CONFIG` and not from the command line.
+    #[arg(skip)]
+    pub config_from_env: bool,
     /// Servers, tried in this order
     #[arg(long, global = true, env = "FAIRLEAD_SERVER", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub server: Vec<String>,
@@ -176,9 +179,21 @@ pub struct Session {
 }
 
 impl Global {
+    /// Returns the TOML settings file of a server or agent, if one is named.
+    ///
+    /// `FAIRLEAD_CONFIG` also names client configurations, and a shell that exports one must still be able to start them.
+    pub fn settings_file(&self) -> Option<&Path> {
+        self.config.as_deref().filter(|path| !(self.config_from_env && config::is_client_config(path)))
+    }
+
     fn target(&self) -> Result<Target, Failure> {
-        let file = self.config.as_deref().map(config::read).transpose()?;
         let servers: Vec<String> = self.server.iter().filter(|server| !server.is_empty()).cloned().collect();
+        let configured = !servers.is_empty() || self.insecure || self.context.is_some() || self.token_file.is_some();
+        let file = match &self.config {
+            Some(path) => Some(config::read(path)?),
+            None if configured => None,
+            None => config::of_running_dev(),
+        };
         let namespace = self.namespace.as_deref().filter(|name| !name.is_empty());
         let given = Given {
             servers: &servers,

@@ -3,14 +3,17 @@
 //! As root the data plane lives in a network namespace of its own, which goes with the process; else rules are only
 //! rendered. Not for production: one member, plaintext, loopback.
 
+pub mod discovery;
+mod dns_relay;
 mod echo;
+mod exec;
 mod netns;
 
 use crate::client::Global;
 use crate::telemetry::Settings;
 use crate::{client, server, signals, telemetry};
 use anyhow::Context as _;
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::Mode;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
@@ -27,8 +30,15 @@ use tokio_util::sync::CancellationToken;
 /// Name of the one member and of the one node.
 const NAME: &str = "dev";
 
+/// The DNS suffix of Services.
+const CLUSTER_DOMAIN: &str = "cluster.local";
+
 /// The configuration for kubectl, in the data directory.
 const KUBECONFIG: &str = "kubeconfig.yaml";
+
+const DISCOVERY_HINT: &str =
+    "Without another client configuration, fairlead commands use this instance: --config is optional.";
+const EXEC_HINT: &str = "`fairlead dev exec COMMAND` runs a command that can reach Services by ClusterIP and by name.";
 
 /// Where the data plane's rules go.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -69,6 +79,14 @@ pub struct DevArgs {
     /// Don't seed the echo service
     #[arg(long)]
     empty: bool,
+    #[command(subcommand)]
+    command: Option<DevCommand>,
+}
+
+#[derive(Subcommand)]
+enum DevCommand {
+    /// Run a command where the Services of a running `fairlead dev` are reachable by ClusterIP and by name
+    Exec(exec::ExecArgs),
 }
 
 /// Where the data plane of this run is.
@@ -84,6 +102,9 @@ struct Plane {
 
 /// Runs until a signal.
 pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
+    if let Some(DevCommand::Exec(command)) = &args.command {
+        return exec::run(command);
+    }
     let begun = Instant::now();
     let telemetry = telemetry::start(&Settings {
         filter: "warn,openraft=error",
@@ -124,6 +145,11 @@ async fn run(
     let config = data_dir.join("client.yaml");
     client::write_client_config(&config, &[args.listen_grpc.to_string()])?;
     client::write_kubeconfig(&data_dir.join(KUBECONFIG), args.listen_https)?;
+    let netns = plane.netns.as_ref().map(netns::Namespace::path);
+    if let Some(netns) = &netns {
+        dns_relay::start(netns, args.listen_dns)?;
+    }
+    let announced = discovery::announce(&discovery::Instance { server: args.listen_grpc, netns });
     let vip = tokio::select! {
         () = cancel.cancelled() => return Ok(()),
         seeded = seed(args, plane) => seeded?,
@@ -135,6 +161,11 @@ async fn run(
         describe(plane)
     );
     banner(args, plane, &config, vip.as_deref());
+    match announced {
+        Ok(()) if plane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
+        Ok(()) => println!("{DISCOVERY_HINT}"),
+        Err(error) => println!("Commands reach this instance only with --config. Is another one running? ({error})"),
+    }
     tokio::select! {
         () = cancel.cancelled() => Ok(()),
         ended = agent => {
@@ -217,7 +248,7 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
         initial_cluster: vec![(NAME.into(), peer.to_string())],
         service_cidr: server::service_cidr(Some(args.service_cidr))?,
         node_ports: (30_000, 32_767),
-        cluster_domain: "cluster.local".into(),
+        cluster_domain: CLUSTER_DOMAIN.into(),
         dns_stale: StalePolicy::ServeStale,
         render_metrics: telemetry::metrics(&[fairlead_server::metrics::METRICS, fairlead_agent::metrics::METRICS])?,
         limits: Limits::default(),
