@@ -1,17 +1,12 @@
-//! Fuzz target for what the agent reads of programs: the text of `iptables-save`. The driver and its corpus are the server's
+//! Fuzz target for what the agent reads of programs: the text of `iptables-save`. The corpus is with the server's
 //! (server/tests/fuzz/README.md).
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
-#[path = "../../server/tests/fuzz/driver.rs"]
-mod driver;
-#[path = "../../server/tests/fuzz/mutate.rs"]
-mod mutate;
-
-use driver::{Target, fuzz};
 use fairlead_agent::plan::iptables::{Names, Observed, Space, Table, parse, trace};
 use fairlead_agent::plan::service::Protocol;
 use fairlead_agent::plan::trace::Packet;
 use fairlead_agent::plan::{Family, NodeFacts};
+use fairlead_testkit::fuzz::driver::{Target, fuzz};
 use std::time::Duration;
 
 #[test]

@@ -1,16 +1,10 @@
-//! Fuzz targets for what the command line reads: JSONPath templates and client configurations. The driver and its corpus are
+//! Fuzz targets for what the command line reads: JSONPath templates and client configurations. The corpus is with
 //! the server's (server/tests/fuzz/README.md).
-
-#[path = "../../../server/tests/fuzz/driver.rs"]
-mod driver;
-#[path = "../../../server/tests/fuzz/mutate.rs"]
-mod mutate;
-#[path = "../../../server/tests/fuzz/tree.rs"]
-mod tree;
 
 use crate::client::config::{ClientConfig, Given, kubeconfig, read_value, resolve};
 use crate::client::jsonpath::Template;
-use driver::{Target, fuzz};
+use fairlead_testkit::fuzz::driver::{self, Target, fuzz};
+use fairlead_testkit::fuzz::tree;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -16,9 +16,6 @@ use std::sync::atomic::Ordering;
 use tokio::io::AsyncReadExt as _;
 use tonic::Status;
 
-#[path = "../../tests/common/mod.rs"]
-mod common;
-
 struct Silent;
 
 #[tonic::async_trait]
@@ -41,7 +38,7 @@ impl PeerApi for Silent {
 }
 
 fn free_address() -> std::net::SocketAddr {
-    ([127, 0, 0, 1], common::free_port()).into()
+    ([127, 0, 0, 1], fairlead_testkit::free_port()).into()
 }
 
 async fn alone(dir: &tempfile::TempDir, listen_peer: std::net::SocketAddr) -> Consensus {

@@ -2,7 +2,6 @@
 //!
 //! An input is a request as text: `METHOD PATH`, headers, an empty line, the body. Writes become dry runs.
 
-use super::common;
 use super::driver::{Target, fuzz};
 use super::mutate::Random;
 use super::silent::Silent;
@@ -19,6 +18,7 @@ use fairlead_server::pki::listener::Caller;
 use fairlead_server::raft::{Consensus, ConsensusConfig};
 use fairlead_server::sync::board::Board;
 use fairlead_server::write::{Writer, stamp};
+use fairlead_testkit::free_port;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +45,7 @@ impl Face {
     fn start() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let folder = tempfile::tempdir().unwrap();
-        let address = std::net::SocketAddr::from(([127, 0, 0, 1], common::free_port()));
+        let address = std::net::SocketAddr::from(([127, 0, 0, 1], free_port()));
         let config = ConsensusConfig {
             name: "n1".into(),
             data_dir: folder.path().join("n1"),

@@ -3,16 +3,13 @@
 
 mod applies;
 mod bodies;
-#[path = "../common/mod.rs"]
-mod common;
-mod driver;
 mod face;
-mod mutate;
 mod others;
 mod patches;
 mod requests;
-#[path = "../silent/mod.rs"]
+#[path = "../it/silent.rs"]
 mod silent;
-mod tree;
 mod wire;
 mod world;
+
+use fairlead_testkit::fuzz::{driver, mutate, tree};

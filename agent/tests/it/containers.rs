@@ -1,0 +1,194 @@
+//! Containers as workloads: a stand-in for podman's and docker's API on a socket, with answers as the two give them.
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::{Path, RawQuery, State as Shared};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use fairlead_agent::workload::Reading;
+use fairlead_agent::workload::containers::run;
+use fairlead_agent::workload::desired::{Found, State, Workload};
+use fairlead_proto::model::workload::Source;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto::Builder;
+use hyper_util::service::TowerToHyperService;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tokio::net::UnixListener;
+use tokio::sync::{broadcast, mpsc};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::BroadcastStream;
+
+/// What the engine has.
+struct Inner {
+    /// As listed, and as inspected.
+    containers: Mutex<Vec<(Value, Value)>>,
+    /// Every request fails.
+    broken: Mutex<bool>,
+    events: broadcast::Sender<String>,
+}
+
+type Engine = Arc<Inner>;
+
+async fn list(Shared(engine): Shared<Engine>, RawQuery(query): RawQuery) -> Response {
+    if *engine.broken.lock().unwrap() {
+        let said = json!({"message": "a container is in a state that nobody knows"}).to_string();
+        return (StatusCode::INTERNAL_SERVER_ERROR, said).into_response();
+    }
+    assert!(query.unwrap().contains("all=1"));
+    let listed: Vec<Value> = engine.containers.lock().unwrap().iter().map(|(listed, _)| listed.clone()).collect();
+    Value::from(listed).to_string().into_response()
+}
+
+async fn inspect(Shared(engine): Shared<Engine>, Path(id): Path<String>) -> Response {
+    let containers = engine.containers.lock().unwrap();
+    match containers.iter().find(|(listed, _)| listed["Id"] == id) {
+        Some((_, said)) => said.to_string().into_response(),
+        None => (StatusCode::NOT_FOUND, json!({"message": "no such container"}).to_string()).into_response(),
+    }
+}
+
+async fn events(Shared(engine): Shared<Engine>) -> Response {
+    let lines = BroadcastStream::new(engine.events.subscribe()).filter_map(Result::ok);
+    Body::from_stream(lines.map(|line| Ok::<_, std::convert::Infallible>(line + "\n"))).into_response()
+}
+
+fn engine() -> Engine {
+    Arc::new(Inner { containers: Mutex::default(), broken: Mutex::default(), events: broadcast::channel(16).0 })
+}
+
+/// Serves at a socket until the set is dropped.
+fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
+    let router = Router::new()
+        .route("/containers/json", get(list))
+        .route("/containers/{id}/json", get(inspect))
+        .route("/events", get(events))
+        .with_state(engine.clone());
+    let listener = UnixListener::bind(socket).unwrap();
+    let mut served = JoinSet::new();
+    served.spawn(async move {
+        let mut connections = JoinSet::new();
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            let service = TowerToHyperService::new(router.clone());
+            connections.spawn(async move {
+                let _ = Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
+            });
+        }
+    });
+    served
+}
+
+/// A container as both engines show it.
+fn container(id: &str, labels: &Value, state: &str, started: &str) -> (Value, Value) {
+    let listed = json!({"Id": id, "Names": [format!("/{id}")], "Image": "web:1", "Labels": labels, "State": state, "Status": "Up"});
+    let said = json!({
+        "Id": id, "State": {"Status": state, "StartedAt": started, "Health": {"Status": ""}},
+        "HostConfig": {"NetworkMode": "bridge"},
+        "Config": {"StopSignal": "SIGQUIT", "StopTimeout": 3},
+        "NetworkSettings": {"Ports": {"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}, {"HostIp": "::", "HostPort": "8080"}]}},
+    });
+    (listed, said)
+}
+
+struct Readings(mpsc::Receiver<Reading>);
+
+impl Readings {
+    async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(Result<Found, String>) -> Option<T>) -> T {
+        let waited = async {
+            loop {
+                if let Some(answer) = wanted(self.0.recv().await.unwrap().found) {
+                    return answer;
+                }
+            }
+        };
+        let waited = tokio::time::timeout(Duration::from_secs(20), waited).await;
+        waited.unwrap_or_else(|_| panic!("not in time: {what}"))
+    }
+
+    async fn state(&mut self, name: &str, state: State) -> Workload {
+        self.until(&format!("{name} {state:?}"), |found| {
+            found.ok()?.workloads.into_iter().find(|one| one.origin == name && one.state == state)
+        })
+        .await
+    }
+}
+
+#[tokio::test]
+async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("docker.sock");
+    let engine = engine();
+    let labels = json!({"fairlead.io/name": "web", "fairlead.io/labels.app": "shop", "other": "x"});
+    let set = |all: &[(Value, Value)]| *engine.containers.lock().unwrap() = all.to_vec();
+    let tell = |action: &str, signal: &str| {
+        let attributes = if signal.is_empty() { json!({}) } else { json!({"signal": signal}) };
+        let event = json!({"Type": "container", "Action": action, "Actor": {"ID": "c1", "Attributes": attributes}});
+        let _ = engine.events.send(event.to_string());
+    };
+    let (sender, receiver) = mpsc::channel(16);
+    let running = tokio::spawn(run((Source::Docker, socket.clone()), sender));
+    let mut readings = Readings(receiver);
+    assert!(readings.until("no socket", Result::err).await.contains("docker.sock"));
+    let served = serve(&engine, &socket);
+    readings.until("nothing", |found| found.ok().filter(|found| found.workloads.is_empty())).await;
+    // The stream of events is opened beside the first reading.
+    tokio::time::timeout(Duration::from_secs(10), async {
+        while engine.events.receiver_count() == 0 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await
+    .unwrap();
+
+    let begun = Instant::now();
+    set(&[
+        container("c1", &labels, "running", "t1"),
+        container("c2", &json!({"fairlead.io/name": "Bad_Name"}), "running", "t1"),
+    ]);
+    tell("start", "");
+    let web = readings.state("c1", State::Running(None)).await;
+    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}: not by the clock", begun.elapsed());
+    assert_eq!(web.form.pod.metadata.clone().unwrap().labels["app"], "shop");
+    let port = web.form.pod.spec.clone().unwrap().containers[0].ports[0].clone();
+    assert_eq!((port.container_port, port.host_port), (80, 8080));
+    // docker: the signal is told, and it runs until it has stopped. Other signals mean something else.
+    tell("kill", "1");
+    tell("kill", "3");
+    readings.state("c1", State::Stopping).await;
+    set(&[container("c1", &labels, "exited", "t1")]);
+    tell("die", "");
+    readings.state("c1", State::Stopped).await;
+    set(&[container("c1", &labels, "running", "t2")]);
+    tell("start", "");
+    let again = readings.state("c1", State::Running(None)).await;
+    assert_ne!(again.run, web.run, "another run");
+    // podman: a state that docker doesn't have, and no event.
+    set(&[container("c1", &labels, "stopping", "t2")]);
+    readings.state("c1", State::Stopping).await;
+    set(&[container("c1", &labels, "running", "t3")]);
+    readings.state("c1", State::Running(None)).await;
+
+    // An engine that is in trouble, and one that is gone, say nothing of any container.
+    *engine.broken.lock().unwrap() = true;
+    assert!(readings.until("trouble", Result::err).await.contains("500 a container is in a state"));
+    *engine.broken.lock().unwrap() = false;
+    readings.state("c1", State::Running(None)).await;
+    drop(served);
+    std::fs::remove_file(&socket).unwrap();
+    readings.until("gone", Result::err).await;
+    set(&[]);
+    let _served = serve(&engine, &socket);
+    let found = readings.until("back", Result::ok).await;
+    assert_eq!(
+        (found.workloads.len(), found.alive.map(|alive| alive.len())),
+        (0, Some(0)),
+        "what isn't listed is gone"
+    );
+    drop(readings);
+    tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap();
+}

@@ -1,0 +1,27 @@
+//! Integration tests of the agent. The `kernel_*` modules send real packets and need root.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::too_many_lines,
+    reason = "tests fail by panicking, and each covers one whole scenario"
+)]
+
+mod common;
+mod containers;
+mod inspect;
+mod kernel_flows;
+mod kernel_iptables;
+mod kernel_ipvs;
+mod kernel_nftables;
+mod kernel_shares;
+mod kernel_trace;
+mod laws;
+mod laws_flows;
+mod laws_ipvs;
+mod laws_nftables;
+mod reconcile;
+mod rules;
+mod stream;
+mod systemd;
+mod traced;

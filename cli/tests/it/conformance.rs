@@ -1,0 +1,175 @@
+//! What runs of Kubernetes' clients found, as docs/kubernetes.md shows it. Each client's last run is kept in `cli/tests/conformance`
+//! (`CLIENT.txt`), and the document's table is made of these files. A run that finds something else fails; with
+//! `FAIRLEAD_WRITE_DOCS=1` it writes its file and the table anew.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+
+/// Files of clients, and their names in the table.
+pub const CLIENTS: [(&str, &str); 4] = [
+    ("kubectl-1.34", "kubectl 1.34"),
+    ("kubectl-1.20", "kubectl 1.20"),
+    ("kube-rs", "kube-rs 5.0"),
+    ("python", "Python 37.0"),
+];
+
+/// Rows of the table: their name in files, and what they say.
+pub const ROWS: [(&str, &str); 34] = [
+    ("version", "`version`, `cluster-info`, `get --raw /readyz`"),
+    ("discovery", "`api-resources`, `api-versions`; discovery, dynamic clients"),
+    ("get", "`get`: one, some, all of them"),
+    ("get -o", "`get -o wide`, `yaml`, `json`, `jsonpath`, `--sort-by`, `-L`; metadata alone"),
+    ("get -l", "`get -l`, `--field-selector`"),
+    ("get --chunk-size", "`get --chunk-size`: pages of one revision"),
+    ("get -w", "`get -w`; watches, informers whose store equals a list"),
+    ("streaming list", "lists as watches (`sendInitialEvents`)"),
+    ("resume", "watches that go on where they were after a server's restart"),
+    ("relist", "lists anew when the revision was forgotten"),
+    ("slices", "`get endpointslices`; followed as kube-proxy does"),
+    ("events", "`get events`, `events`; events told by clients"),
+    ("leases", "`get leases`"),
+    ("describe", "`describe`"),
+    ("create", "`create`, also of generated names, and what is refused"),
+    ("apply", "`apply`"),
+    ("apply --server-side", "`apply --server-side`, conflicts, `--force-conflicts`"),
+    ("--dry-run=server", "`--dry-run=server`"),
+    ("diff", "`diff`"),
+    ("replace", "`replace`, stale revisions"),
+    ("edit", "`edit`"),
+    ("patch", "`patch` (strategic merge)"),
+    ("patch --type=merge", "`patch --type=merge`"),
+    ("patch --type=json", "`patch --type=json`"),
+    ("patch --subresource=status", "`patch --subresource=status`"),
+    ("label", "`label`, `annotate`"),
+    ("expose", "`expose`"),
+    ("set", "`set selector`"),
+    ("wait", "`wait`: for conditions, creation, deletion"),
+    ("explain", "`explain`"),
+    ("auth", "`auth can-i`; reviews of one's own access"),
+    ("scale", "`scale`"),
+    ("cordon", "`cordon`, `uncordon`"),
+    ("delete", "`delete`, also of all that is selected; preconditions, finalizers"),
+];
+
+const BEGIN: &str =
+    "<!-- The runs of cli/tests/it/{kubectl,kube_rs,python}.rs write this table: FAIRLEAD_WRITE_DOCS=1 -->\n";
+const END: &str = "<!-- end of the table -->\n";
+
+/// By row: how it differs from Kubernetes; nothing, if it doesn't.
+#[derive(Default, Debug, PartialEq)]
+pub struct Found(BTreeMap<String, BTreeSet<String>>);
+
+impl Found {
+    /// A row was seen to do what Kubernetes does.
+    pub fn works(&mut self, row: &str) {
+        assert!(
+            ROWS.iter().any(|(name, _)| *name == row),
+            "docs/kubernetes.md has no row {row:?} (cli/tests/conformance)"
+        );
+        self.0.entry(row.to_owned()).or_default();
+    }
+
+    /// A row was seen to do something else.
+    pub fn differs(&mut self, row: &str, how: &str) {
+        self.works(row);
+        self.0.get_mut(row).unwrap().insert(how.to_owned());
+    }
+
+    /// Compares with what is kept, or keeps it.
+    pub fn keep(&self, client: &str) {
+        assert!(CLIENTS.iter().any(|(file, _)| *file == client), "{client}");
+        if !writes() {
+            assert_eq!(self, &kept(client), "another run than the last one: FAIRLEAD_WRITE_DOCS=1 keeps this one");
+            return;
+        }
+        let mut text = String::new();
+        for (name, _) in ROWS {
+            let Some(differences) = self.0.get(name) else { continue };
+            if differences.is_empty() {
+                writeln!(text, "{name}: works").unwrap();
+            }
+            for how in differences {
+                writeln!(text, "{name}: differs: {how}").unwrap();
+            }
+        }
+        std::fs::write(file(client), text).unwrap();
+        check_document();
+    }
+}
+
+fn writes() -> bool {
+    std::env::var_os("FAIRLEAD_WRITE_DOCS").is_some_and(|value| value == "1")
+}
+
+fn file(client: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("tests/conformance/{client}.txt"))
+}
+
+fn kept(client: &str) -> Found {
+    let mut found = Found::default();
+    let text = std::fs::read_to_string(file(client)).unwrap_or_default();
+    for line in text.lines() {
+        let (row, what) = line.split_once(": ").unwrap_or_else(|| panic!("{client}.txt: {line}"));
+        match what.strip_prefix("differs: ") {
+            Some(how) => found.differs(row, how),
+            None => found.works(row),
+        }
+    }
+    found
+}
+
+/// The table, and the differences that it refers to.
+fn table(runs: &[(&str, Found)]) -> String {
+    let mut notes = Vec::<String>::new();
+    let mut text = String::from("| |");
+    for (title, _) in runs {
+        write!(text, " {title} |").unwrap();
+    }
+    writeln!(text, "\n|---|{}", "---|".repeat(runs.len())).unwrap();
+    for (name, title) in ROWS {
+        write!(text, "| {title} |").unwrap();
+        for (_, found) in runs {
+            let cell = match found.0.get(name) {
+                None => String::new(),
+                Some(differences) if differences.is_empty() => "works".to_owned(),
+                Some(differences) => {
+                    let numbers = differences.iter().map(|how| number(&mut notes, how).to_string());
+                    format!("differs: {}", numbers.collect::<Vec<_>>().join(", "))
+                }
+            };
+            write!(text, " {cell} |").unwrap();
+        }
+        text.push('\n');
+    }
+    text.push('\n');
+    for (index, note) in notes.iter().enumerate() {
+        writeln!(text, "{}. {note}", index + 1).unwrap();
+    }
+    text
+}
+
+fn number(notes: &mut Vec<String>, how: &str) -> usize {
+    if let Some(index) = notes.iter().position(|note| note == how) {
+        return index + 1;
+    }
+    notes.push(how.to_owned());
+    notes.len()
+}
+
+/// docs/kubernetes.md has the table that the kept runs make; or gets it.
+pub fn check_document() {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/kubernetes.md");
+    // Runs of several clients may end at once.
+    let lock = std::fs::File::open(&path).unwrap();
+    lock.lock().unwrap();
+    let document = std::fs::read_to_string(&path).unwrap();
+    let (before, rest) = document.split_once(BEGIN).expect("where the table begins");
+    let (committed, after) = rest.split_once(END).expect("where the table ends");
+    let made = table(&CLIENTS.map(|(file, title)| (title, kept(file))));
+    if writes() {
+        std::fs::write(&path, format!("{before}{BEGIN}{made}{END}{after}")).unwrap();
+    } else {
+        assert_eq!(committed, made, "docs/kubernetes.md is stale: FAIRLEAD_WRITE_DOCS=1 writes it");
+    }
+}

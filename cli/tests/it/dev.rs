@@ -1,0 +1,82 @@
+//! `fairlead dev` as a user starts it: the commands that it prints work when pasted, and nothing of it is left.
+//!
+//! Needs root, for a network namespace, and iptables, iproute2, curl and dnsutils; without them it fails, it never skips.
+
+use crate::common::{FAIRLEAD, Process, eventually, free_port};
+use nix::sys::signal::Signal;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+/// Runs a printed command; what it printed, if it succeeded.
+fn paste(line: &str) -> Option<String> {
+    let mut words = line.split_whitespace();
+    let program = words.next()?;
+    let output = Command::new(if program == "fairlead" { FAIRLEAD } else { program }).args(words).output().unwrap();
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Starts it, on ports of its own, and waits for what it says when it is ready.
+fn start(dir: &Path, more: &[&str]) -> (Process, String) {
+    assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
+    let mut command = Command::new(FAIRLEAD);
+    command.arg("dev").arg("--data-dir").arg(dir.join("data")).args(more);
+    for face in ["grpc", "https", "dns", "metrics"] {
+        command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
+    }
+    let dev = Process::start(&mut command, dir.join("log"));
+    let output = eventually("a line that starts with ready", || {
+        assert!(!dev.output().contains("error:"), "{}", dev.output());
+        Some(dev.output()).filter(|text| text.lines().any(|line| line.starts_with("ready")) && text.contains("curl"))
+    });
+    (dev, output)
+}
+
+#[test]
+fn what_dev_prints_works_when_pasted_and_nothing_of_it_is_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut dev, output) = start(dir.path(), &[]);
+    let line =
+        |part: &str| output.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{output}")).trim();
+    let listed = eventually("the seeded service", || paste(line("get svc")));
+    assert!(listed.contains("echo"), "{listed}");
+    let address = eventually("an answer by DNS", || paste(line("dig")).filter(|text| !text.trim().is_empty()));
+    assert!(line("curl").contains(address.trim()), "{address}");
+    let said = eventually("an answer through the VIP", || paste(line("curl")));
+    assert!(!said.is_empty());
+    let netns = line("curl").split_whitespace().nth(3).unwrap().to_owned();
+    assert!(std::path::Path::new("/run/netns").join(&netns).exists());
+    dev.signal(Signal::SIGTERM);
+    assert!(dev.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", dev.output());
+    assert!(!std::path::Path::new("/run/netns").join(&netns).exists());
+}
+
+/// The echo service answers at an address of each range.
+fn answers_at_each(ranges: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut dev, output) = start(dir.path(), &["--service-cidr", ranges]);
+    let line = |part: &str| output.lines().find(|line| line.contains(part)).unwrap().trim().to_owned();
+    let listed = paste(&format!("{} echo -o json", line("fairlead --config"))).unwrap();
+    let service: serde_json::Value = serde_json::from_str(&listed).unwrap();
+    let addresses = service["spec"]["clusterIPs"].as_array().unwrap();
+    assert_eq!(addresses.len(), ranges.split(',').count(), "{listed}");
+    let inside = line("curl").split("curl").next().unwrap().to_owned();
+    for address in addresses {
+        let address: std::net::IpAddr = address.as_str().unwrap().parse().unwrap();
+        let url = format!("http://{}/", std::net::SocketAddr::new(address, 80));
+        let said = eventually(&format!("an answer from {url}"), || paste(&format!("{inside} curl -sgf {url}")));
+        assert!(said.starts_with("echo"), "{said}");
+    }
+    dev.signal(Signal::SIGTERM);
+    assert!(dev.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", dev.output());
+}
+
+#[test]
+fn a_range_of_each_family_gives_the_echo_service_an_address_of_each() {
+    answers_at_each("10.96.0.0/12,fd00:96::/112");
+}
+
+#[test]
+fn a_range_of_ipv6_alone_serves_the_echo_service() {
+    answers_at_each("fd00:96::/112");
+}

@@ -1,0 +1,623 @@
+//! Kubernetes' API as bytes on a socket: what clients rely on, and what nobody should send.
+//!
+//! Needs curl.
+
+use crate::common::{Cluster, eventually, service, text};
+use serde_json::{Value, json};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, Command, Stdio};
+
+/// What a request says beside its path.
+#[derive(Default)]
+struct Asked<'a> {
+    method: &'a str,
+    media_type: &'a str,
+    accept: &'a str,
+    body: Vec<u8>,
+}
+
+struct Api(String);
+
+impl Api {
+    fn url(&self, path: &str) -> String {
+        format!("http://{}{path}", self.0)
+    }
+
+    fn send(&self, path: &str, asked: &Asked<'_>) -> (u16, Vec<u8>) {
+        let method = if asked.method.is_empty() { "GET" } else { asked.method };
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--path-as-is", "-g", "--max-time", "60", "-X", method, "-w", "\n%{http_code}"]);
+        for (header, value) in [("Content-Type", asked.media_type), ("Accept", asked.accept)] {
+            if !value.is_empty() {
+                curl.args(["-H", &format!("{header}: {value}")]);
+            }
+        }
+        if !asked.body.is_empty() {
+            curl.args(["-H", "Expect:", "--data-binary", "@-"]);
+        }
+        curl.arg(self.url(path)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = curl.spawn().unwrap();
+        // A server that refuses a long body doesn't read it all.
+        let _ = child.stdin.take().unwrap().write_all(&asked.body);
+        let output = child.wait_with_output().unwrap();
+        let cut = output.stdout.iter().rposition(|byte| *byte == b'\n').unwrap();
+        let code = text(&output.stdout[cut + 1..]).parse().unwrap();
+        (code, output.stdout[..cut].to_vec())
+    }
+
+    fn json(&self, path: &str, asked: &Asked<'_>) -> (u16, Value) {
+        let (code, body) = self.send(path, asked);
+        (code, serde_json::from_slice(&body).unwrap_or_else(|_| panic!("{path}: {code} {}", text(&body))))
+    }
+
+    fn get(&self, path: &str) -> (u16, Value) {
+        self.json(path, &Asked::default())
+    }
+
+    fn write(&self, (method, path): (&str, &str), (media_type, body): (&str, Vec<u8>)) -> (u16, Value) {
+        self.json(path, &Asked { method, media_type, body, ..Asked::default() })
+    }
+
+    fn watch(&self, query: &str) -> Watch {
+        self.watch_at(SERVICES, query)
+    }
+
+    fn watch_at(&self, path: &str, query: &str) -> Watch {
+        let mut curl = Command::new("curl");
+        curl.args(["-sSN", "--max-time", "60", &self.url(&format!("{path}?watch=true&{query}"))]);
+        let mut child = curl.stdout(Stdio::piped()).spawn().unwrap();
+        let lines = BufReader::new(child.stdout.take().unwrap());
+        Watch { child, lines }
+    }
+}
+
+struct Watch {
+    child: Child,
+    lines: BufReader<std::process::ChildStdout>,
+}
+
+impl Watch {
+    /// The next event: its type, the object's name and revision.
+    fn next(&mut self) -> (String, String, u64) {
+        let event = self.event().expect("the watch ended");
+        let word = |pointer: &str| event.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
+        let revision = word("/object/metadata/resourceVersion").parse().unwrap_or(0);
+        (word("/type"), word("/object/metadata/name"), revision)
+    }
+
+    /// The next event as it is; `None`: the watch ended.
+    fn event(&mut self) -> Option<Value> {
+        let mut line = String::new();
+        (self.lines.read_line(&mut line).unwrap() > 0).then(|| serde_json::from_str(&line).unwrap())
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+const SERVICES: &str = "/api/v1/namespaces/default/services";
+
+fn manifest(name: &str) -> Vec<u8> {
+    json!({"metadata": {"name": name, "labels": {"app": name}}, "spec": {"ports": [{"port": 80}]}})
+        .to_string()
+        .into_bytes()
+}
+
+fn started() -> (Cluster, Api) {
+    let cluster = Cluster::start(1);
+    let api = Api(cluster.https(0));
+    eventually("the API", || (api.get("/version").0 == 200).then_some(()));
+    (cluster, api)
+}
+
+#[test]
+fn lists_watches_and_revisions_are_kubernetes_and_the_same_as_over_grpc() {
+    let (cluster, api) = started();
+    for name in ["a", "b", "c"] {
+        assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest(name))).0, 201);
+    }
+    let (_, all) = api.get(SERVICES);
+    let revision: u64 = all["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
+    assert_eq!((all["kind"].as_str(), all["items"].as_array().unwrap().len()), (Some("ServiceList"), 3));
+    // Pages of one revision, whatever happens in between.
+    let (_, first) = api.get(&format!("{SERVICES}?limit=2"));
+    assert_eq!(first["metadata"]["remainingItemCount"], 1);
+    assert_eq!(api.write(("DELETE", &format!("{SERVICES}/c")), ("", Vec::new())).0, 200);
+    let token = first["metadata"]["continue"].as_str().unwrap();
+    let (_, rest) = api.get(&format!("{SERVICES}?limit=2&continue={token}"));
+    assert_eq!(rest["items"][0]["metadata"]["name"], "c", "as it was");
+    let exact = |revision: u64| api.get(&format!("{SERVICES}?resourceVersion={revision}&resourceVersionMatch=Exact"));
+    assert_eq!(exact(revision).1["items"].as_array().unwrap().len(), 3);
+    assert_eq!(exact(revision + 1_000).0, 504);
+    // What one face writes, the other one's watchers see, once and in order; a selector's, what it selects.
+    let mut watch = api.watch(&format!("resourceVersion={revision}&labelSelector=app%20in%20(c,d)"));
+    assert_eq!(watch.next().0, "DELETED");
+    cluster.ok(&["apply", "-f", "-"], &service("other"));
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("d"))).0, 201);
+    let (kind, name, at) = watch.next();
+    assert_eq!((kind.as_str(), name.as_str()), ("ADDED", "d"));
+    assert!(at > revision + 1);
+    // The state first, then its end, then what comes.
+    let mut watch = api.watch("sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true");
+    let names: Vec<String> = (0..4).map(|_| watch.next().1).collect();
+    assert_eq!(names, ["a", "b", "d", "other"]);
+    let (kind, _, marked) = watch.next();
+    assert!(kind == "BOOKMARK" && marked >= at);
+    // Metadata alone, YAML, and compressed lists.
+    let partial = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json";
+    let (_, slim) = api.json(SERVICES, &Asked { accept: partial, ..Asked::default() });
+    assert_eq!((slim["kind"].as_str(), slim["items"][0].get("spec")), (Some("PartialObjectMetadataList"), None));
+    let (_, yaml) = api.send(&format!("{SERVICES}/a"), &Asked { accept: "application/yaml", ..Asked::default() });
+    assert!(text(&yaml).contains("\n  name: a\n"), "{}", text(&yaml));
+    let binary = Asked { accept: "application/vnd.kubernetes.protobuf, */*", ..Asked::default() };
+    assert_eq!(api.json(SERVICES, &binary).1["kind"], "ServiceList");
+    let one = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
+    assert_eq!(api.json(SERVICES, &Asked { accept: one, ..Asked::default() }).0, 406, "a list is none");
+    assert_eq!(api.json(SERVICES, &Asked { accept: "text/html", ..Asked::default() }).0, 406);
+}
+
+#[test]
+fn an_object_that_leaves_a_selector_is_told_as_it_was_and_only_there() {
+    let (_cluster, api) = started();
+    let (code, web) = api.write(("POST", SERVICES), ("application/json", manifest("web")));
+    assert_eq!(code, 201);
+    let from = format!("resourceVersion={}", web["metadata"]["resourceVersion"].as_str().unwrap());
+    let patch = json!({"metadata": {"labels": {"app": "other"}}}).to_string().into_bytes();
+    let (_, other) = api.write(("PATCH", &format!("{SERVICES}/web")), ("application/merge-patch+json", patch));
+    for (selector, kind, label) in [("&labelSelector=app=web", "DELETED", "web"), ("", "MODIFIED", "other")] {
+        let event = api.watch(&format!("{from}{selector}")).event().unwrap();
+        let metadata = &event["object"]["metadata"];
+        assert_eq!((&event["type"], &metadata["labels"]["app"]), (&json!(kind), &json!(label)));
+        assert_eq!(metadata["resourceVersion"], other["metadata"]["resourceVersion"]);
+    }
+}
+
+#[test]
+fn the_range_of_addresses_is_watched_like_any_object() {
+    let (_cluster, api) = started();
+    let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
+    let (_, listed) = api.get(ranges);
+    let query = "sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true";
+    let mut watch = api.watch_at(ranges, query);
+    let event = watch.event().unwrap();
+    assert_eq!((&event["type"], &event["object"]), (&json!("ADDED"), &listed["items"][0]));
+    assert_eq!(watch.next().0, "BOOKMARK");
+    assert_eq!(api.watch_at(ranges, "fieldSelector=metadata.name=kubernetes").next().1, "kubernetes");
+}
+
+#[test]
+fn a_watch_from_a_forgotten_revision_begins_and_says_so_and_ends() {
+    let (mut cluster, api) = started();
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
+    let revision: u64 = api.get(SERVICES).1["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
+    let backup = cluster.backup();
+    cluster.restore(&backup);
+    eventually("the API", || (api.get("/version").0 == 200).then_some(()));
+    let newest = api.get(SERVICES).1["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
+    // kube-apiserver's answer, of its watch cache: 200, one event, the end; in a table's stream the Status is no table either.
+    for accept in ["application/json", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"] {
+        let asked = Asked { accept, ..Asked::default() };
+        let (code, lines) = api.send(&format!("{SERVICES}?watch=true&resourceVersion={revision}"), &asked);
+        let lines = text(&lines);
+        assert_eq!((code, lines.lines().count()), (200, 1), "{lines}");
+        let event: Value = serde_json::from_str(&lines).unwrap();
+        let status = &event["object"];
+        let (kind, reason) = (event["type"].as_str(), status["reason"].as_str());
+        assert_eq!((kind, &status["code"], reason), (Some("ERROR"), &json!(410), Some("Expired")), "{event}");
+        assert_eq!(status["message"], format!("too old resource version: {revision} ({newest})"));
+    }
+    // A list as of then is refused as such, and a watch from the newest one goes on.
+    let exact = format!("{SERVICES}?resourceVersion={revision}&resourceVersionMatch=Exact");
+    let (code, status) = api.get(&exact);
+    assert_eq!((code, status["reason"].as_str()), (410, Some("Expired")));
+    let mut watch = api.watch(&format!("resourceVersion={newest}"));
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("more"))).0, 201);
+    assert_eq!(watch.next().1, "more");
+}
+
+#[test]
+fn a_patch_is_made_of_the_object_that_is_however_many_write() {
+    let (_cluster, api) = started();
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
+    let path = format!("{SERVICES}/web");
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            let (api, path) = (&api, &path);
+            scope.spawn(move || {
+                for round in 0..5 {
+                    let patch = json!({"metadata": {"annotations": {format!("k{number}-{round}"): "x"}}}).to_string();
+                    let done = api.write(("PATCH", path), ("application/merge-patch+json", patch.into_bytes()));
+                    assert_eq!(done.0, 200, "{}", done.1);
+                }
+            });
+        }
+    });
+    let (_, web) = api.get(&path);
+    assert_eq!(web["metadata"]["annotations"].as_object().unwrap().len(), 40, "none was lost");
+    assert_eq!(web["metadata"]["generation"], 1, "the spec is as it was");
+    // A revision is a condition; without a change there is no new one.
+    let revision = web["metadata"]["resourceVersion"].clone();
+    let nothing = json!({"metadata": {"annotations": {"k0-0": "x"}}}).to_string().into_bytes();
+    let (_, same) = api.write(("PATCH", &path), ("application/merge-patch+json", nothing));
+    assert_eq!(same["metadata"]["resourceVersion"], revision);
+    let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}}).to_string().into_bytes();
+    let (code, refused) = api.write(("PATCH", &path), ("application/merge-patch+json", stale));
+    assert_eq!((code, refused["reason"].as_str()), (409, Some("Conflict")));
+    // Who owns what.
+    let apply = |manager: &str, port: u16, force: bool| {
+        let path = format!("{path}?fieldManager={manager}&force={force}");
+        let config = format!(
+            "apiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec: {{ports: [{{port: 80, targetPort: {port}}}]}}\n"
+        );
+        api.write(("PATCH", &path), ("application/apply-patch+yaml", config.into_bytes()))
+    };
+    assert_eq!(apply("one", 8080, true).0, 200);
+    let (code, conflict) = apply("two", 9090, false);
+    assert_eq!((code, &conflict["details"]["causes"][0]["reason"]), (409, &json!("FieldManagerConflict")));
+    assert_eq!(apply("two", 9090, true).1["spec"]["ports"][0]["targetPort"], 9090);
+    assert_eq!(api.write(("PATCH", &path), ("application/apply-patch+yaml", b"{}".to_vec())).0, 422, "who applies?");
+}
+
+#[test]
+fn a_status_is_kept_whole_and_what_is_only_shown_of_it_is_not_written_back() {
+    let (_cluster, api) = started();
+    let pods = "/api/v1/namespaces/default/pods";
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
+    assert_eq!(api.write(("POST", pods), ("application/json", pod.to_string().into_bytes())).0, 201);
+    let (path, status) = (format!("{pods}/p"), format!("{pods}/p/status"));
+    let ready = |pod: &Value| pod["status"]["containerStatuses"][0]["ready"].clone();
+    // Fairlead reads no quality of service; a client that writes the status has it, and the containers as they were shown.
+    let (code, mut live) = api.get(&path);
+    assert_eq!((code, ready(&live)), (200, json!(false)));
+    live["status"]["qosClass"] = json!("Burstable");
+    live["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+    let (code, written) = api.write(("PUT", &status), ("application/json", live.to_string().into_bytes()));
+    assert_eq!((code, ready(&written)), (200, json!(true)), "{written}");
+    assert_eq!(written["status"]["qosClass"], "Burstable");
+    // Whoever writes the pod leaves its status, and a status is no change of the spec.
+    let mut whole = written.clone();
+    whole["status"] = json!({"qosClass": "Guaranteed"});
+    whole["metadata"]["labels"] = json!({"a": "b"});
+    let (code, written) = api.write(("PUT", &path), ("application/json", whole.to_string().into_bytes()));
+    assert_eq!((code, &written["status"]["qosClass"], ready(&written)), (200, &json!("Burstable"), json!(true)));
+    assert_eq!(written["metadata"]["generation"], 1);
+    // Nor does a container's environment change.
+    let mut other = written.clone();
+    other["spec"]["containers"][0]["env"] = json!([{"name": "A", "value": "c"}]);
+    let (code, refused) = api.write(("PUT", &path), ("application/json", other.to_string().into_bytes()));
+    assert_eq!((code, &refused["details"]["causes"][0]["field"]), (422, &json!("spec")), "{refused}");
+}
+
+#[test]
+fn who_sends_far_too_much_hears_so_in_each_version_of_http() {
+    let (cluster, api) = started();
+    let file = cluster.dir.path().join("long");
+    std::fs::write(&file, vec![b' '; 20 * 1024 * 1024]).unwrap();
+    for version in ["--http1.1", "--http2-prior-knowledge"] {
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--max-time", "60", version, "-H", "Expect:", "-H", "Content-Type: application/json"]);
+        curl.arg("--data-binary").arg(format!("@{}", file.display())).arg(api.url(SERVICES));
+        let output = curl.output().unwrap();
+        let said = format!("{version}: {} {}", text(&output.stdout), text(&output.stderr));
+        assert!(output.status.success() && said.contains("limit is 3145728"), "{said}");
+    }
+}
+
+#[test]
+fn what_nobody_should_send_is_refused_and_loses_nothing() {
+    let (cluster, api) = started();
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
+    let web = format!("{SERVICES}/web");
+    let before = api.get(&web).1;
+    let operations: Vec<Value> = (0..10_001)
+        .map(|number| json!({"op": "add", "path": "/metadata/labels/a", "value": number.to_string()}))
+        .collect();
+    let deep = "{\"a\":".repeat(5_000) + "1" + &"}".repeat(5_000);
+    let bomb = (1..9).fold("a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned(), |text, level| {
+        let below = format!("*a{}", level - 1);
+        format!("{text}a{level}: &a{level} [{}]\n", [below.as_str(); 9].join(","))
+    });
+    let kind = br#"[{"op":"replace","path":"/kind","value":5}]"#;
+    let json = "application/json";
+    for (method, path, media_type, body, code) in [
+        ("POST", SERVICES, json, vec![b' '; 3 * 1024 * 1024 + 1], 413),
+        ("POST", SERVICES, json, deep.clone().into_bytes(), 400),
+        ("PATCH", web.as_str(), "application/merge-patch+json", deep.into_bytes(), 400),
+        ("POST", SERVICES, "application/yaml", bomb.into_bytes(), 400),
+        ("PATCH", web.as_str(), "application/json-patch+json", Value::from(operations).to_string().into_bytes(), 413),
+        ("PATCH", web.as_str(), "application/json-patch+json", b"{}".to_vec(), 400),
+        ("PATCH", web.as_str(), "text/plain", b"x".to_vec(), 415),
+        ("PATCH", web.as_str(), json, b"{}".to_vec(), 415),
+        ("POST", SERVICES, "text/plain", b"x".to_vec(), 415),
+        ("POST", SERVICES, json, b"[]".to_vec(), 400),
+        ("POST", SERVICES, json, b"null".to_vec(), 400),
+        ("POST", "/apis/authentication.k8s.io/v1/selfsubjectreviews", json, b"[]".to_vec(), 400),
+        ("POST", SERVICES, "application/yaml", b"kind: List\nitems:\n- metadata: {name: x}\n".to_vec(), 400),
+        ("PATCH", web.as_str(), "application/json-patch+json", kind.to_vec(), 400),
+        ("DELETE", web.as_str(), json, br#"{"preconditions":{"uid":5}}"#.to_vec(), 400),
+        ("DELETE", web.as_str(), json, b"[]".to_vec(), 400),
+        ("POST", SERVICES, json, br#"{"kind":"Pod","apiVersion":"v1","metadata":{"name":"x"}}"#.to_vec(), 400),
+        ("POST", SERVICES, json, br#"{"metadata":{"name":"x","namespace":"other"}}"#.to_vec(), 400),
+        ("POST", SERVICES, json, br#"{"metadata":{"name":"X_Y"},"spec":{"ports":[{"port":99999}]}}"#.to_vec(), 422),
+        ("POST", SERVICES, json, br#"{"metadata":{},"spec":{"ports":[{"port":80}]}}"#.to_vec(), 422),
+        ("POST", SERVICES, "application/vnd.kubernetes.protobuf", b"k8s\0\xff\xff\xff\xff\xff".to_vec(), 400),
+        ("PUT", web.as_str(), json, manifest("other"), 400),
+        ("PUT", "/api/v1/namespaces/default/pods/none", json, br#"{"metadata":{"name":"none"}}"#.to_vec(), 404),
+        ("DELETE", web.as_str(), json, br#"{"preconditions":{"uid":"another"}}"#.to_vec(), 409),
+        ("DELETE", web.as_str(), json, br#"{"propagationPolicy":"Upwards"}"#.to_vec(), 422),
+        ("DELETE", web.as_str(), json, br#"{"propagationPolicy":"Orphan","orphanDependents":true}"#.to_vec(), 422),
+        (
+            "POST",
+            SERVICES,
+            json,
+            br#"{"metadata":{"name":"x","resourceVersion":"5"},"spec":{"ports":[{"port":80}]}}"#.to_vec(),
+            400,
+        ),
+        ("POST", "/api/v1/services", json, manifest("x"), 405),
+        ("POST", "/version", json, b"{}".to_vec(), 404),
+    ] {
+        let (found, status) = api.write((method, path), (media_type, body));
+        assert_eq!((found, status["kind"].as_str()), (code, Some("Status")), "{method} {path} {media_type}: {status}");
+    }
+    assert_eq!(api.get(&web).1, before);
+    assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
+}
+
+#[test]
+fn what_nobody_should_ask_for_is_refused() {
+    let (cluster, api) = started();
+    assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
+    for (path, code) in [
+        ("/api/v1/namespaces/default/services/../../../../etc/passwd", 400),
+        ("/api/v1/namespaces/%2e%2e/services", 400),
+        ("/api/v1/secrets", 404),
+        ("/apis/apps/v1/deployments", 404),
+        ("/api/v1/namespaces/default/services?labelSelector=a%20in", 400),
+        ("/api/v1/namespaces/default/services?fieldSelector=spec.nothing=1", 400),
+        ("/api/v1/namespaces/default/services?continue=nonsense", 400),
+        ("/api/v1/namespaces/default/services?continue=1:3:default/a", 400),
+        ("/api/v1/namespaces/default/services?continue=999999:4:default/a", 504),
+        ("/api/v1/namespaces/default/services?limit=x", 400),
+        ("/api/v1/namespaces/default/services?watch=true&resourceVersion=nonsense", 422),
+        ("/api/v1/namespaces/default/services?watch=true&sendInitialEvents=true", 422),
+        ("/api/v1/namespaces/default/services?unknown=parameters&are=left", 200),
+        ("/api/v1/namespaces/default/services/web/log", 404),
+    ] {
+        let (found, answer) = api.get(path);
+        assert_eq!(found, code, "{path}: {answer}");
+    }
+    assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
+}
+
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
+const EVENTS: &str = "/api/v1/namespaces/default/events";
+const ENDPOINTS: &str = "/api/v1/namespaces/default/endpoints";
+
+fn slice(name: &str, service: &str, addresses: &[&str]) -> Value {
+    let endpoints: Vec<Value> = addresses.iter().map(|address| json!({"addresses": [address]})).collect();
+    json!({"metadata": {"name": name, "labels": {"kubernetes.io/service-name": service}},
+        "addressType": "IPv4", "ports": [{"port": 8080}], "endpoints": endpoints})
+}
+
+fn names(list: &Value) -> Vec<String> {
+    list["items"].as_array().unwrap().iter().map(|item| item["metadata"]["name"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn slices_written_by_hand_are_objects_beside_the_rendered_ones() {
+    let (_cluster, api) = started();
+    let post =
+        |path: &str, body: &Value| api.write(("POST", path), ("application/json", body.to_string().into_bytes()));
+    for (name, selector) in [("a", json!({"app": "a"})), ("b", json!(null)), ("c", json!({"app": "c"}))] {
+        let service = json!({"metadata": {"name": name}, "spec": {"selector": selector, "ports": [{"port": 80}]}});
+        assert_eq!(post(SERVICES, &service).0, 201);
+    }
+    let (_, before) = api.get(SLICES);
+    assert!(
+        matches!(names(&before).as_slice(), [a, c] if a.starts_with("a-fl-") && c.starts_with("c-fl-")),
+        "{before}"
+    );
+    let from = before["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
+    let (code, made) = post(SLICES, &slice("b-1", "b", &["192.0.2.1"]));
+    assert_eq!((code, made["kind"].as_str(), &made["ports"][0]["name"]), (201, Some("EndpointSlice"), &json!("")));
+    assert_eq!(made["metadata"]["generation"], 1);
+    assert_eq!(post(SLICES, &slice("b-0", "a", &["192.0.2.2"])).0, 201);
+    let generated = json!({"metadata": {"generateName": "b-"}, "addressType": "IPv6"});
+    let (code, generated) = post(SLICES, &generated);
+    assert_eq!((code, &generated["endpoints"]), (201, &json!([])), "{generated}");
+    let third = generated["metadata"]["name"].as_str().unwrap();
+    // One list, by name; pages of it, as of one revision, whatever happens meanwhile; tables; selectors.
+    let (_, all) = api.get(SLICES);
+    let mut sorted = vec!["b-0".to_owned(), "b-1".to_owned(), third.to_owned()];
+    sorted.sort();
+    let listed = names(&all);
+    assert!(listed[0].starts_with("a-fl-") && listed[4].starts_with("c-fl-") && listed[1..4] == sorted, "{listed:?}");
+    let (mut paged, mut token) = (Vec::new(), String::new());
+    for number in 0.. {
+        let (_, page) = api.get(&format!("{SLICES}?limit=1&continue={token}"));
+        paged.extend(names(&page));
+        assert_eq!(page["metadata"]["resourceVersion"], all["metadata"]["resourceVersion"]);
+        token = page["metadata"]["continue"].as_str().unwrap_or_default().to_owned();
+        if token.is_empty() {
+            break;
+        }
+        assert_eq!(post(SLICES, &slice(&format!("b-late-{number}"), "b", &[])).0, 201);
+    }
+    assert_eq!(paged, listed);
+    let late: Vec<String> = names(&api.get(SLICES).1).into_iter().filter(|name| name.contains("late")).collect();
+    assert_eq!(late.len(), 4);
+    let (_, dropped) =
+        api.write(("DELETE", &format!("{SLICES}?fieldSelector=metadata.name={}", late[0])), ("", Vec::new()));
+    assert_eq!(names(&dropped), [late[0].as_str()]);
+    for name in &late[1..] {
+        assert_eq!(api.write(("DELETE", &format!("{SLICES}/{name}")), ("", Vec::new())).0, 200);
+    }
+    assert_eq!(
+        names(&api.get(&format!("{SLICES}?labelSelector=kubernetes.io/service-name=a")).1),
+        [listed[0].as_str(), "b-0"]
+    );
+    let table = Asked { accept: "application/json;as=Table;v=v1;g=meta.k8s.io", ..Asked::default() };
+    let (_, table) = api.json(&format!("{SLICES}?fieldSelector=metadata.name=b-1"), &table);
+    assert_eq!(
+        table["rows"][0]["cells"].as_array().unwrap()[..4],
+        [json!("b-1"), json!("IPv4"), json!("8080"), json!("192.0.2.1")]
+    );
+    // What happened, in one order: each change of an own slice once, and none of the rendered ones, which stayed what they were.
+    let mut watch = api.watch_at(SLICES, &format!("resourceVersion={from}"));
+    let mut told: Vec<(String, String, u64)> = (0..3).map(|_| watch.next()).collect();
+    assert_eq!(told.iter().map(|(_, name, _)| name.as_str()).collect::<Vec<_>>(), ["b-1", "b-0", third]);
+    assert!(told.iter().all(|(kind, ..)| kind == "ADDED") && told.is_sorted_by_key(|(_, _, at)| *at), "{told:?}");
+    // Resumed after the slice, before the record that follows from it.
+    let mut watch = api.watch_at(SLICES, &format!("resourceVersion={}", told.remove(0).2));
+    assert_eq!(watch.next().1, "b-0");
+}
+
+#[test]
+fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
+    let (_cluster, api) = started();
+    let send = |method: &str, path: &str, body: &Value| {
+        api.write((method, path), ("application/json", body.to_string().into_bytes()))
+    };
+    let service = |name: &str, selector: Value| json!({"metadata": {"name": name}, "spec": {"selector": selector, "ports": [{"port": 80}]}});
+    assert_eq!(send("POST", SERVICES, &service("web", json!({"app": "web"}))).0, 201);
+    assert_eq!(send("POST", SERVICES, &service("db", json!(null))).0, 201);
+    let rendered = names(&api.get(SLICES).1).remove(0);
+    let at = format!("{SLICES}/{rendered}");
+    let (_, shown) = api.get(&at);
+    for (method, media_type, body) in [
+        ("PUT", "application/json", shown.to_string()),
+        ("PATCH", "application/merge-patch+json", "{}".to_owned()),
+        (
+            "PATCH",
+            "application/apply-patch+yaml",
+            json!({"metadata": {"name": rendered}, "addressType": "IPv4"}).to_string(),
+        ),
+        ("DELETE", "", String::new()),
+    ] {
+        let path = format!("{at}?fieldManager=me");
+        let (code, answer) = api.write((method, &path), (media_type, body.into_bytes()));
+        assert_eq!(code, 200, "{method} {media_type}: {answer}");
+        if method == "DELETE" {
+            // kubectl waits until there is another uid.
+            assert_eq!((&answer["kind"], &answer["status"]), (&json!("Status"), &json!("Success")));
+            assert_ne!(answer["details"]["uid"], shown["metadata"]["uid"]);
+        } else {
+            assert_eq!(answer, shown, "{method} {media_type}");
+        }
+        assert_eq!(api.get(&at).1, shown);
+    }
+    // So do Endpoints with a selector, and events of the servers; what a writer expects holds for them, too.
+    let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}}).to_string().into_bytes();
+    let event = names(&api.get(&format!("{EVENTS}?fieldSelector=involvedObject.name=web")).1).remove(0);
+    for path in [&at, &format!("{ENDPOINTS}/web"), &format!("{EVENTS}/{event}")] {
+        let (_, shown) = api.get(path);
+        let patch = json!({"metadata": {"labels": {"a": "b"}}}).to_string().into_bytes();
+        let merge = "application/merge-patch+json";
+        assert_eq!(api.write(("PATCH", path), (merge, patch)), (200, shown.clone()));
+        assert_eq!(api.write(("PATCH", path), (merge, stale.clone())).0, 409, "{path}");
+        for (precondition, value) in [("uid", "another"), ("resourceVersion", "1")] {
+            assert_eq!(send("DELETE", path, &json!({"preconditions": {precondition: value}})).0, 409, "{path}");
+        }
+        assert_eq!(send("DELETE", path, &json!({})).1["status"], "Success", "{path}");
+        assert_eq!(api.get(path).1, shown);
+    }
+    assert_eq!(send("DELETE", &format!("{SLICES}/web-fl-zzzzz"), &json!({})).0, 404, "there is none");
+    let own = json!({"metadata": {"name": "own"}, "subsets": [{"addresses": [{"ip": "192.0.2.3"}]}]});
+    assert_eq!(send("POST", ENDPOINTS, &own).0, 201);
+    let (code, gone) = send("DELETE", ENDPOINTS, &json!({}));
+    assert_eq!(
+        (code, names(&gone), names(&api.get(ENDPOINTS).1)),
+        (200, vec!["own".to_owned()], vec!["web".to_owned()])
+    );
+    let (code, taken) = send("POST", SLICES, &slice(&rendered, "db", &[]));
+    assert_eq!((code, taken["reason"].as_str()), (409, Some("AlreadyExists")));
+    assert_eq!(taken["details"]["group"], "discovery.k8s.io");
+    let (code, invalid) = send("POST", SLICES, &slice("db-fl-bcdfg", "db", &[]));
+    assert_eq!((code, &invalid["details"]["causes"][0]["field"]), (422, &json!("metadata.name")));
+    assert!(
+        invalid["message"].as_str().unwrap().starts_with("EndpointSlice.discovery.k8s.io \"db-fl-bcdfg\" is invalid"),
+        "{invalid}"
+    );
+    assert_eq!(send("PUT", &format!("{SLICES}/nope"), &slice("nope", "db", &[])).0, 404, "a PUT makes none");
+}
+
+#[test]
+fn slices_have_dry_runs_preconditions_and_owners_and_stand_in_endpoints() {
+    let (_cluster, api) = started();
+    let send = |method: &str, path: &str, body: &Value| {
+        api.write((method, path), ("application/json", body.to_string().into_bytes()))
+    };
+    let service = json!({"metadata": {"name": "db"}, "spec": {"ports": [{"port": 80}]}});
+    assert_eq!(send("POST", SERVICES, &service).0, 201);
+    assert_eq!(send("POST", &format!("{SLICES}?dryRun=All"), &slice("db-1", "db", &[])).0, 201);
+    assert_eq!(api.get(&format!("{SLICES}/db-1")).0, 404);
+    let apply = |manager: &str, address: &str, force: bool| {
+        let mut config = slice("db-1", "db", &[address]);
+        (config["apiVersion"], config["kind"]) = ("discovery.k8s.io/v1".into(), "EndpointSlice".into());
+        let path = format!("{SLICES}/db-1?fieldManager={manager}&force={force}");
+        api.write(("PATCH", &path), ("application/apply-patch+yaml", config.to_string().into_bytes()))
+    };
+    let (code, applied) = apply("one", "192.0.2.1", false);
+    assert_eq!((code, &applied["metadata"]["managedFields"][0]["manager"]), (201, &json!("one")), "{applied}");
+    let (code, conflict) = apply("two", "192.0.2.9", false);
+    assert_eq!((code, &conflict["details"]["causes"][0]["field"]), (409, &json!(".endpoints")), "{conflict}");
+    assert_eq!(apply("two", "192.0.2.1", true).0, 200);
+    let wrong = json!({"preconditions": {"uid": "another"}});
+    assert_eq!(send("DELETE", &format!("{SLICES}/db-1"), &wrong).0, 409);
+    // Endpoints show what the slice gives; read and written back they stay what they were, and deleted they are there again.
+    let record = format!("{ENDPOINTS}/db");
+    let (_, given) = api.get(&record);
+    assert_eq!(given["subsets"][0]["addresses"], json!([{"ip": "192.0.2.1"}]));
+    assert_eq!(send("PUT", &record, &given).1["metadata"]["resourceVersion"], given["metadata"]["resourceVersion"]);
+    assert_eq!(send("DELETE", &record, &json!({})).0, 200);
+    assert_eq!(api.get(&record).1, given);
+    let mut more = given.clone();
+    more["subsets"][0]["addresses"] = json!([{"ip": "192.0.2.1"}, {"ip": "192.0.2.7"}]);
+    assert_eq!(send("PUT", &record, &more).0, 200);
+    assert_eq!(send("DELETE", &format!("{SLICES}/db-1"), &json!({})).0, 200);
+    assert_eq!(api.get(&record).1["subsets"][0]["addresses"], json!([{"ip": "192.0.2.7"}]));
+}
+
+#[test]
+fn a_dual_stack_cluster_gives_and_takes_the_second_address_by_policy() {
+    let mut cluster = Cluster::prepare(1);
+    cluster.flags = ["--service-cidr", "10.96.0.0/12,fd00:96::/112"].map(str::to_owned).to_vec();
+    cluster.start_all();
+    let api = Api(cluster.https(0));
+    let names = |path: &str| -> Vec<String> {
+        let (_, list) = api.get(path);
+        let name = |item: &Value| item["metadata"]["name"].as_str().unwrap().to_owned();
+        list["items"].as_array().unwrap().iter().map(name).collect()
+    };
+    let (_, range) = api.get("/apis/networking.k8s.io/v1/servicecidrs/kubernetes");
+    assert_eq!(range["spec"]["cidrs"], json!(["10.96.0.0/12", "fd00:96::/112"]));
+    let mut web: Value = serde_json::from_slice(&manifest("web")).unwrap();
+    (web["spec"]["selector"], web["spec"]["ipFamilyPolicy"]) = (json!({"app": "web"}), "PreferDualStack".into());
+    let (code, made) = api.write(("POST", SERVICES), ("application/json", web.to_string().into_bytes()));
+    assert_eq!((code, &made["spec"]["ipFamilies"]), (201, &json!(["IPv4", "IPv6"])), "{made}");
+    let addresses: Vec<&str> =
+        made["spec"]["clusterIPs"].as_array().unwrap().iter().map(|ip| ip.as_str().unwrap()).collect();
+    assert_eq!(names("/apis/networking.k8s.io/v1/ipaddresses"), addresses);
+    let pod = json!({"metadata": {"name": "a", "labels": {"app": "web"}}, "spec": {"containers": [{"name": "a", "image": "a"}]},
+        "status": {"podIPs": [{"ip": "10.1.0.1"}, {"ip": "fd00:1::1"}], "conditions": [{"type": "Ready", "status": "True"}]}});
+    let pods = "/api/v1/namespaces/default/pods";
+    assert_eq!(api.write(("POST", pods), ("application/json", pod.to_string().into_bytes())).0, 201);
+    let (_, slices) = api.get("/apis/discovery.k8s.io/v1/namespaces/default/endpointslices");
+    let shown: Vec<_> = slices["items"].as_array().unwrap().iter().collect();
+    let shown: Vec<_> = shown.iter().map(|it| (&it["addressType"], &it["endpoints"][0]["addresses"][0])).collect();
+    assert_eq!(shown, [(&json!("IPv4"), &json!("10.1.0.1")), (&json!("IPv6"), &json!("fd00:1::1"))]);
+    let (_, record) = api.get("/api/v1/namespaces/default/endpoints/web");
+    let first = &record["subsets"][0]["addresses"];
+    assert_eq!((first.as_array().unwrap().len(), &first[0]["ip"]), (1, &json!("10.1.0.1")));
+    // As `kubectl edit` does it: all of it goes back, with another policy.
+    let mut edited = made.clone();
+    edited["spec"]["ipFamilyPolicy"] = "SingleStack".into();
+    let path = format!("{SERVICES}/web");
+    let (code, single) = api.write(("PUT", &path), ("application/json", edited.to_string().into_bytes()));
+    assert_eq!((code, &single["spec"]["clusterIPs"]), (200, &json!([addresses[0]])), "{single}");
+    assert_eq!(names("/apis/networking.k8s.io/v1/ipaddresses"), addresses[..1]);
+}

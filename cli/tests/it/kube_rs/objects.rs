@@ -1,0 +1,303 @@
+//! Objects: made, read, replaced, patched, applied, deleted.
+
+use super::{TEAM, as_manager, object, pod, refused, says, service, until};
+use crate::conformance::Found;
+use k8s_openapi::api::core::v1::{Namespace, Pod, Service};
+use kube::api::{Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, Preconditions, ResourceExt as _};
+use kube::{Client, core::Status};
+use serde_json::json;
+use std::net::Ipv4Addr;
+
+fn services(client: &Client) -> Api<Service> {
+    Api::namespaced(client.clone(), TEAM)
+}
+
+fn port(service: &Service, name: &str) -> Option<i32> {
+    let ports = service.spec.as_ref()?.ports.as_ref()?;
+    Some(ports.iter().find(|port| port.name.as_deref() == Some(name))?.port)
+}
+
+fn version(service: &Service) -> String {
+    service.resource_version().unwrap()
+}
+
+/// Code, reason, and what it is about.
+fn about(status: &Status) -> (u16, &str, &str) {
+    let name = status.details.as_ref().map(|details| details.name.as_str()).unwrap_or_default();
+    (status.code, status.reason.as_str(), name)
+}
+
+pub async fn creation(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let dry = PostParams { dry_run: true, ..PostParams::default() };
+    assert_eq!(services.create(&dry, &service("web", "web", 80)).await.unwrap().name_any(), "web");
+    assert_eq!(services.get_opt("web").await.unwrap(), None, "a dry run keeps nothing");
+    found.works("--dry-run=server");
+    let made = services.create(&as_manager("tester"), &service("web", "web", 80)).await.unwrap();
+    let (metadata, spec) = (&made.metadata, made.spec.as_ref().unwrap());
+    assert!(metadata.uid.is_some() && metadata.creation_timestamp.is_some() && !version(&made).is_empty());
+    let managers = metadata.managed_fields.as_ref().unwrap();
+    let manager = (managers[0].manager.as_deref(), managers[0].operation.as_deref());
+    assert_eq!((managers.len(), manager), (1, (Some("tester"), Some("Update"))));
+    // What the API reference says of fields that are left out.
+    assert_eq!((spec.type_.as_deref(), spec.session_affinity.as_deref()), (Some("ClusterIP"), Some("None")));
+    assert_eq!(spec.internal_traffic_policy.as_deref(), Some("Cluster"));
+    assert_eq!(
+        (spec.ip_families.clone().unwrap(), spec.ip_family_policy.as_deref()),
+        (vec!["IPv4".to_owned()], Some("SingleStack"))
+    );
+    let address: Ipv4Addr = spec.cluster_ip.as_ref().unwrap().parse().unwrap();
+    assert_eq!(spec.cluster_ips.as_deref(), Some(&[address.to_string()][..]));
+    let port = &spec.ports.as_ref().unwrap()[0];
+    assert_eq!(port.protocol.as_deref(), Some("TCP"));
+    assert_eq!(port.target_port, Some(k8s_openapi::apimachinery::pkg::util::intstr::IntOrString::Int(80)));
+    // A second of that name; values that can't be; a namespace that isn't there.
+    let twice = refused(services.create(&PostParams::default(), &service("web", "web", 80)).await);
+    assert_eq!(about(&twice), (409, "AlreadyExists", "web"));
+    let mut wrong = service("wrong", "web", 80);
+    wrong.spec.as_mut().unwrap().ports.as_mut().unwrap()[0].port = 70_000;
+    let invalid = refused(services.create(&PostParams::default(), &wrong).await);
+    assert_eq!(about(&invalid), (422, "Invalid", "wrong"));
+    let cause = &invalid.details.as_ref().unwrap().causes[0];
+    assert_eq!((cause.field.as_str(), cause.reason.as_str()), ("spec.ports[0].port", "FieldValueInvalid"));
+    let nowhere: Api<Service> = Api::namespaced(client.clone(), "nowhere");
+    let lost = refused(nowhere.create(&PostParams::default(), &service("web", "web", 80)).await);
+    assert_eq!(about(&lost), (404, "NotFound", "nowhere"));
+    let generated: Service = object(json!({
+        "metadata": {"generateName": "gen-", "labels": {"made": "gen"}}, "spec": {"ports": [{"port": 80}]},
+    }));
+    let first = services.create(&PostParams::default(), &generated).await.unwrap().name_any();
+    let second = services.create(&PostParams::default(), &generated).await.unwrap().name_any();
+    assert!(first != second && [first, second].iter().all(|name| name.starts_with("gen-") && name.len() == 9));
+    found.works("create");
+}
+
+pub async fn reading(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let names = |list: &kube::core::ObjectList<Service>| list.iter().map(|one| one.name_any()).collect::<Vec<_>>();
+    for name in ["a", "b", "c"] {
+        services.create(&PostParams::default(), &service(name, "letters", 80)).await.unwrap();
+    }
+    assert_eq!(services.get("web").await.unwrap().labels()["app"], "web");
+    let missing = refused(services.get("nope").await);
+    assert_eq!(about(&missing), (404, "NotFound", "nope"));
+    says(&missing, &["services \"nope\" not found"]);
+    let all = services.list(&ListParams::default()).await.unwrap();
+    assert!(names(&all).is_sorted() && all.items.len() == 6, "{:?}", names(&all));
+    let newest = all.metadata.resource_version.clone().unwrap().parse::<u64>().unwrap();
+    assert!(all.iter().all(|one| version(one).parse::<u64>().unwrap() <= newest));
+    let everywhere: Api<Service> = Api::all(client.clone());
+    let listed = everywhere.list(&ListParams::default()).await.unwrap();
+    assert!(listed.iter().any(|one| one.namespace().as_deref() == Some(TEAM)));
+    found.works("get");
+    let slim = services.list_metadata(&ListParams::default()).await.unwrap();
+    assert_eq!(slim.types.kind, "PartialObjectMetadataList");
+    assert_eq!(slim.items.len(), 6);
+    assert_eq!(services.get_metadata("a").await.unwrap().labels()["app"], "letters");
+    found.works("get -o");
+    let selected = services.list(&ListParams::default().labels("app in (letters),made notin (gen)")).await.unwrap();
+    assert_eq!(names(&selected), ["a", "b", "c"]);
+    let selected = services.list(&ListParams::default().fields("metadata.name=b,spec.type=ClusterIP")).await.unwrap();
+    assert_eq!(names(&selected), ["b"]);
+    let unknown = refused(services.list(&ListParams::default().fields("spec.color=red")).await);
+    assert_eq!((unknown.code, unknown.reason.as_str()), (400, "BadRequest"));
+    found.works("get -l");
+    // Pages of one revision, whatever is written in between.
+    let first = services.list(&ListParams::default().labels("app=letters").limit(2)).await.unwrap();
+    assert_eq!(names(&first), ["a", "b"]);
+    services.delete("c", &DeleteParams::default()).await.unwrap();
+    let token = first.metadata.continue_.clone().unwrap();
+    let rest =
+        services.list(&ListParams::default().labels("app=letters").limit(2).continue_token(&token)).await.unwrap();
+    assert_eq!(
+        (names(&rest), &rest.metadata.resource_version),
+        (vec!["c".to_owned()], &first.metadata.resource_version)
+    );
+    assert_eq!(rest.metadata.continue_.unwrap_or_default(), "");
+    found.works("get --chunk-size");
+}
+
+pub async fn replacement(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let old = services.get("web").await.unwrap();
+    let mut new = old.clone();
+    new.labels_mut().insert("tier".into(), "front".into());
+    let replaced = services.replace("web", &PostParams::default(), &new).await.unwrap();
+    assert!(version(&replaced) != version(&old) && replaced.labels()["tier"] == "front");
+    // Optimistic concurrency: what was read before that is of no use any more.
+    let late = refused(services.replace("web", &PostParams::default(), &old).await);
+    assert_eq!(about(&late), (409, "Conflict", "web"));
+    // A write that changes nothing is none.
+    let same = services.replace("web", &PostParams::default(), &replaced).await.unwrap();
+    assert_eq!(version(&same), version(&replaced));
+    // What the servers gave is kept where it isn't named.
+    let mut bare = service("web", "web", 81);
+    bare.metadata.resource_version = replaced.resource_version();
+    let kept = services.replace("web", &PostParams::default(), &bare).await.unwrap();
+    let address = |service: &Service| service.spec.as_ref().unwrap().cluster_ip.clone();
+    assert_eq!((address(&kept), port(&kept, "http"), kept.labels().get("tier")), (address(&old), Some(81), None));
+    let mut moved = kept.clone();
+    moved.spec.as_mut().unwrap().cluster_ip = Some("10.96.0.77".into());
+    moved.spec.as_mut().unwrap().cluster_ips = Some(vec!["10.96.0.77".into()]);
+    let status = refused(services.replace("web", &PostParams::default(), &moved).await);
+    assert_eq!(about(&status), (422, "Invalid", "web"));
+    says(&status, &["may not change once set"]);
+    // Read, change, write, as controllers do it.
+    let mut entry = services.entry("web").await.unwrap().and_modify(|web| {
+        web.annotations_mut().insert("by".into(), "entry".into());
+    });
+    let kube::api::entry::Entry::Occupied(entry) = &mut entry else { panic!("it is there") };
+    entry.commit(&PostParams::default()).await.unwrap();
+    assert_eq!(services.get("web").await.unwrap().annotations()["by"], "entry");
+    found.works("replace");
+}
+
+pub async fn patches(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let params = PatchParams::default();
+    // RFC 7396: null removes, lists are replaced.
+    let merge = json!({"metadata": {"annotations": {"by": null, "to": "merge"}},
+        "spec": {"ports": [{"name": "http", "port": 82, "targetPort": 8080}]}});
+    let web = services.patch("web", &params, &Patch::Merge(&merge)).await.unwrap();
+    assert_eq!((web.annotations().get("by"), port(&web, "http")), (None, Some(82)));
+    let same = services.patch("web", &params, &Patch::Merge(&merge)).await.unwrap();
+    assert_eq!(version(&same), version(&web), "no change, no revision");
+    let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}});
+    assert_eq!(refused(services.patch("web", &params, &Patch::Merge(&stale)).await).code, 409);
+    found.works("patch --type=merge");
+    // Strategic: the list of ports has the key `port`; directives delete.
+    let strategic = json!({"spec": {"ports": [{"name": "metrics", "port": 9090, "targetPort": 9090}]}});
+    let web = services.patch("web", &params, &Patch::Strategic(&strategic)).await.unwrap();
+    assert_eq!((port(&web, "http"), port(&web, "metrics")), (Some(82), Some(9090)));
+    let strategic = json!({"spec": {"ports": [{"port": 9090, "$patch": "delete"}]}});
+    let web = services.patch("web", &params, &Patch::Strategic(&strategic)).await.unwrap();
+    assert_eq!((port(&web, "http"), port(&web, "metrics")), (Some(82), None));
+    found.works("patch");
+    // RFC 6902: all operations or none; a test that fails is refused.
+    let operations = |test: &str| -> Patch<()> {
+        Patch::Json(object(json!([
+            {"op": "test", "path": "/metadata/annotations/to", "value": test},
+            {"op": "replace", "path": "/spec/ports/0/port", "value": 83},
+            {"op": "add", "path": "/metadata/annotations/a~1b", "value": "escaped"},
+            {"op": "remove", "path": "/metadata/annotations/to"},
+        ])))
+    };
+    let status = refused(services.patch("web", &params, &operations("other")).await);
+    assert_eq!((status.code, status.reason.as_str()), (422, "Invalid"));
+    let web = services.patch("web", &params, &operations("merge")).await.unwrap();
+    assert_eq!((port(&web, "http"), web.annotations().get("to")), (Some(83), None));
+    assert_eq!(web.annotations()["a/b"], "escaped");
+    found.works("patch --type=json");
+    // A status has a path of its own: the rest counts for nothing there, and it for nothing elsewhere.
+    let status = json!({"spec": {"type": "NodePort"}, "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}});
+    let typed = json!({"spec": {"type": "LoadBalancer"}});
+    services.patch("web", &params, &Patch::Merge(&typed)).await.unwrap();
+    let web = services.patch_status("web", &params, &Patch::Merge(&status)).await.unwrap();
+    assert_eq!(web.spec.as_ref().unwrap().type_.as_deref(), Some("LoadBalancer"));
+    let ingress = |web: &Service| -> Option<String> {
+        web.status.as_ref()?.load_balancer.as_ref()?.ingress.as_ref()?.first()?.ip.clone()
+    };
+    assert_eq!(ingress(&web).as_deref(), Some("192.0.2.9"));
+    let none = json!({"status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.10"}]}}});
+    let web = services.patch("web", &params, &Patch::Merge(&none)).await.unwrap();
+    assert_eq!(ingress(&web).as_deref(), Some("192.0.2.9"));
+    found.works("patch --subresource=status");
+    assert_eq!(refused(services.patch("nope", &params, &Patch::Merge(&none)).await).code, 404);
+}
+
+pub async fn application(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let config = |tier: Option<&str>, target: u16| {
+        let labels = tier.map(|tier| json!({"tier": tier})).unwrap_or_default();
+        json!({
+            "apiVersion": "v1", "kind": "Service", "metadata": {"name": "applied", "labels": labels},
+            "spec": {"selector": {"app": "applied"}, "ports": [{"port": 80, "targetPort": target}]},
+        })
+    };
+    let one = PatchParams::apply("one");
+    let first = services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await.unwrap();
+    let again = services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await.unwrap();
+    assert_eq!(version(&again), version(&first), "the same again changes nothing");
+    // Somebody else wants another value: refused with the field and its owner, unless it is forced; then it is theirs.
+    let label =
+        json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "applied", "labels": {"tier": "back"}}});
+    let two = PatchParams::apply("two");
+    let conflict = refused(services.patch("applied", &two, &Patch::Apply(&label)).await);
+    assert_eq!((conflict.code, conflict.reason.as_str()), (409, "Conflict"));
+    let cause = &conflict.details.as_ref().unwrap().causes[0];
+    assert_eq!((cause.reason.as_str(), cause.field.as_str()), ("FieldManagerConflict", ".metadata.labels.tier"));
+    assert!(cause.message.contains("\"one\""), "{}", cause.message);
+    let forced = services.patch("applied", &two.clone().force(), &Patch::Apply(&label)).await.unwrap();
+    assert_eq!(forced.labels()["tier"], "back");
+    let status = refused(services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await);
+    assert!(status.details.unwrap().causes[0].message.contains("\"two\""));
+    // Who applies less gives up the rest: it goes if it was nobody else's, and stays if it was.
+    let third = services.patch("applied", &one, &Patch::Apply(config(None, 8080))).await.unwrap();
+    assert_eq!(third.labels()["tier"], "back");
+    let nothing = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "applied"}});
+    let fourth = services.patch("applied", &two, &Patch::Apply(&nothing)).await.unwrap();
+    assert_eq!(fourth.labels().get("tier"), None);
+    let managers = |service: &Service| {
+        let all = service.metadata.managed_fields.iter().flatten();
+        all.filter_map(|one| Some((one.manager.clone()?, one.operation.clone()?))).collect::<Vec<_>>()
+    };
+    assert!(managers(&fourth).contains(&("one".into(), "Apply".into())), "{:?}", managers(&fourth));
+    // An update by hand owns what it changes, and conflicts with who applied it, in the version that it wrote.
+    let hand = json!({"spec": {"ports": [{"port": 80, "protocol": "TCP", "targetPort": 9090}]}});
+    let by_hand = PatchParams { field_manager: Some("hand".into()), ..PatchParams::default() };
+    services.patch("applied", &by_hand, &Patch::Merge(&hand)).await.unwrap();
+    let status = refused(services.patch("applied", &one, &Patch::Apply(config(None, 8080))).await);
+    says(&status, &["conflict with \"hand\" using v1", ".spec.ports[port=80,protocol=\"TCP\"].targetPort"]);
+    // Without a name nobody applies; a field that doesn't exist is refused.
+    let status = refused(services.patch("applied", &PatchParams::default(), &Patch::Apply(config(None, 8080))).await);
+    assert_eq!(status.code, 422, "{status:?}");
+    let mut typo = config(None, 8080);
+    typo["spec"]["selectors"] = json!({"app": "x"});
+    let status = refused(services.patch("applied", &one, &Patch::Apply(typo)).await);
+    says(&status, &[".spec.selectors: field not declared in schema"]);
+    found.works("apply --server-side");
+}
+
+pub async fn deletion(client: &Client, found: &mut Found) {
+    let services = services(client);
+    let uid = |uid: &str| {
+        DeleteParams::default().preconditions(Preconditions { uid: Some(uid.into()), ..Preconditions::default() })
+    };
+    let web = services.get("web").await.unwrap();
+    assert_eq!(about(&refused(services.delete("web", &uid("another")).await)).0, 409);
+    let gone = services.delete("web", &uid(&web.uid().unwrap())).await.unwrap();
+    assert_eq!(gone.left().expect("the object as it was last").uid(), web.uid());
+    assert_eq!(about(&refused(services.delete("web", &DeleteParams::default()).await)), (404, "NotFound", "web"));
+    // A finalizer holds an object until it is taken away.
+    let mut held = service("held", "held", 80);
+    held.metadata.finalizers = Some(vec!["example.com/hold".into()]);
+    services.create(&PostParams::default(), &held).await.unwrap();
+    let marked = services.delete("held", &DeleteParams::background()).await.unwrap().left().unwrap();
+    assert!(marked.metadata.deletion_timestamp.is_some());
+    assert!(services.get("held").await.unwrap().metadata.deletion_timestamp.is_some());
+    let released = json!({"metadata": {"finalizers": null}});
+    services.patch("held", &PatchParams::default(), &Patch::Merge(released)).await.unwrap();
+    assert_eq!(services.get_opt("held").await.unwrap(), None);
+    let params = DeleteParams::default();
+    let waited = kube::runtime::wait::delete::delete_and_finalize(services.clone(), "applied", &params);
+    waited.await.unwrap();
+    // All that are selected, and no others.
+    services.delete_collection(&DeleteParams::default(), &ListParams::default().labels("made=gen")).await.unwrap();
+    let left: Vec<_> = services.list(&ListParams::default()).await.unwrap().iter().map(|one| one.name_any()).collect();
+    assert_eq!(left, ["a", "b"]);
+    let pods: Api<Pod> = Api::namespaced(client.clone(), TEAM);
+    pods.create(&PostParams::default(), &pod("brief", "brief", "10.1.0.9")).await.unwrap();
+    pods.delete("brief", &DeleteParams::default().grace_period(0)).await.unwrap();
+    assert_eq!(pods.get_opt("brief").await.unwrap(), None);
+    // A namespace goes with what is in it.
+    let namespaces: Api<Namespace> = Api::all(client.clone());
+    namespaces.create(&PostParams::default(), &object(json!({"metadata": {"name": "brief"}}))).await.unwrap();
+    let inside: Api<Service> = Api::namespaced(client.clone(), "brief");
+    inside.create(&PostParams::default(), &service("web", "web", 80)).await.unwrap();
+    namespaces.delete("brief", &DeleteParams::default()).await.unwrap();
+    until("the namespace is gone", || async { namespaces.get_opt("brief").await.unwrap().is_none().then_some(()) })
+        .await;
+    assert_eq!(inside.list(&ListParams::default()).await.unwrap().items.len(), 0);
+    assert_eq!(refused(namespaces.delete("default", &DeleteParams::default()).await).code, 403);
+    found.works("delete");
+}

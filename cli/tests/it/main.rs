@@ -1,0 +1,39 @@
+//! Integration tests of the `fairlead` binary. They are modules of one test binary, which is linked once.
+#![allow(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::panic,
+    clippy::too_many_lines,
+    reason = "tests fail by panicking, and each covers one whole scenario"
+)]
+
+mod apiservers;
+mod check;
+mod cleanup;
+mod client;
+mod common;
+mod conformance;
+mod connectivity;
+mod dev;
+mod diagnose;
+mod drain;
+mod kube;
+mod kube_rs;
+mod kubectl;
+mod members;
+mod metrics;
+mod mock;
+mod observability;
+mod overload;
+mod python;
+mod quick_start;
+mod secure;
+mod servers;
+mod slices;
+mod snapshot;
+mod streams;
+mod tokens;
+mod trace;
+mod traces;
+mod upkeep;
+mod workloads;

@@ -1,0 +1,201 @@
+//! Who asks too much, doesn't listen or says nothing takes nothing from others. Plain sockets against one server.
+
+use crate::common::{Cluster, eventually, service, text};
+use bytes::Bytes;
+use fairlead_proto::v1::{Kind, ObjectKey, RevisionsRequest};
+use http_body_util::Full;
+use nix::sys::signal::Signal;
+use prost::Message as _;
+use std::collections::VecDeque;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
+use tonic::body::Body;
+use tonic::client::GrpcService as _;
+use tonic::transport::Endpoint;
+
+/// What an HTTP/2 client begins with (RFC 9113, 3.4), with empty settings.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+/// Longer than anything here takes.
+const LONG: Duration = Duration::from_secs(60);
+
+fn connect(address: &str) -> TcpStream {
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(LONG)).unwrap();
+    stream
+}
+
+/// Asks over HTTP/1.1 and reads the code of the answer, not the answer.
+fn ask(address: &str, path: &str) -> (TcpStream, String) {
+    let mut stream = connect(address);
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
+    let mut head = [0; 12];
+    stream.read_exact(&mut head).unwrap();
+    (stream, text(&head[9..]))
+}
+
+#[test]
+fn connections_that_say_nothing_keep_nobody_out() {
+    let cluster = Cluster::start(1);
+    // More than the port takes.
+    let silent: Vec<TcpStream> = (0..400)
+        .map(|_| {
+            let mut stream = connect(&cluster.metrics(0));
+            stream.write_all(PREFACE).unwrap();
+            stream
+        })
+        .collect();
+    for _ in 0..20 {
+        assert_eq!(ask(&cluster.metrics(0), "/livez").1, "200");
+    }
+    // They made room, and didn't just end: a silent one does after 20 s.
+    let (mut scrape, _) = ask(&cluster.metrics(0), "/metrics");
+    scrape.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+    let mut metrics = Vec::new();
+    let _ = scrape.read_to_end(&mut metrics);
+    let replaced = text(&metrics).lines().find_map(|line| {
+        line.strip_prefix("fairlead_api_replaced_connections_total ").and_then(|count| count.parse::<u32>().ok())
+    });
+    assert!(replaced > Some(100), "{replaced:?}");
+    drop(silent);
+}
+
+#[test]
+fn connections_without_a_handshake_keep_nobody_out() {
+    let cluster = Cluster::start_secure(1, &[]);
+    // More than are under way at once, and a new one for each that is hung up on.
+    let (floods, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        for address in [cluster.grpc(0), cluster.metrics(0)] {
+            let (floods, stop) = (&floods, &stop);
+            scope.spawn(move || {
+                let mut silent: VecDeque<TcpStream> = (0..600).map(|_| connect(&address)).collect();
+                floods.fetch_add(1, Ordering::Relaxed);
+                // A minute at most, should the test fail meanwhile.
+                for _ in 0..30_000 {
+                    if stop.load(Ordering::Relaxed) {
+                        return;
+                    }
+                    silent.pop_front();
+                    silent.push_back(connect(&address));
+                    std::thread::sleep(Duration::from_millis(2));
+                }
+            });
+        }
+        eventually("two floods", || (floods.load(Ordering::Relaxed) == 2).then_some(()));
+        let asked: Vec<_> =
+            (0..10).map(|_| cluster.run(&["--request-timeout", "4s", "get", "ns"], "").status.success()).collect();
+        stop.store(true, Ordering::Relaxed);
+        assert_eq!(asked, [true; 10]);
+    });
+}
+
+#[test]
+fn answers_that_nobody_reads_are_bounded() {
+    let cluster = Cluster::start(1);
+    let note = "x".repeat(200_000);
+    for part in 0..10 {
+        let services: Vec<String> = (0..10)
+            .map(|index| {
+                service(&format!("web{part}-{index}"))
+                    .replace("metadata:", &format!("metadata:\n  annotations: {{note: {note}}}"))
+            })
+            .collect();
+        cluster.ok(&["apply", "-f", "-"], &services.join("---\n"));
+    }
+    // 20 MB each, of which the kernel takes some.
+    let unread: Vec<(TcpStream, String)> =
+        (0..60).map(|_| ask(&cluster.https(0), "/api/v1/namespaces/default/services")).collect();
+    let answered = unread.iter().filter(|(_, code)| code == "200").count();
+    let refused = unread.iter().filter(|(_, code)| code == "429").count();
+    assert!(answered > 0 && refused > 30 && answered + refused == unread.len(), "{answered} {refused}");
+    // What is small is answered all the same, and everything as soon as they are gone.
+    assert_eq!(ask(&cluster.https(0), "/api/v1/namespaces/default").1, "200");
+    drop(unread);
+    eventually("room again", || {
+        (ask(&cluster.https(0), "/api/v1/namespaces/default/services").1 == "200").then_some(())
+    });
+}
+
+#[tokio::test]
+async fn answers_over_grpc_that_nobody_reads_are_bounded() {
+    let cluster = Cluster::start(1);
+    let changed: Vec<String> = (0..60)
+        .map(|index| {
+            let note = format!("metadata:\n  annotations: {{note: {index}{}}}", "x".repeat(200_000));
+            service("web").replace("metadata:", &note)
+        })
+        .collect();
+    for some in changed.chunks(10) {
+        cluster.ok(&["apply", "-f", "-"], &some.join("---\n"));
+    }
+    // 12 MB each, of which a connection takes some.
+    let key = ObjectKey { kind: Kind::Service.into(), namespace: "default".into(), name: "web".into() };
+    let message = RevisionsRequest { key: Some(key), limit: 0 }.encode_to_vec();
+    let length = u32::try_from(message.len()).unwrap().to_be_bytes();
+    let call = Bytes::from([&[0][..], &length, &message].concat());
+    let address = format!("http://{}", cluster.grpc(0));
+    let ask = async || {
+        let mut channel = Endpoint::new(address.clone()).unwrap().connect().await.unwrap();
+        std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
+        let request = http::Request::post(format!("{address}/fairlead.v1.Objects/Revisions"))
+            .header("content-type", "application/grpc")
+            .header("te", "trailers")
+            .body(Body::new(Full::new(call.clone())))
+            .unwrap();
+        let answer = channel.call(request).await.unwrap();
+        let refused = answer.headers().get("grpc-status").is_some_and(|code| code == "8");
+        ((channel, answer), refused)
+    };
+    let mut unread = Vec::new();
+    for _ in 0..50 {
+        unread.push(ask().await);
+    }
+    let refused = unread.iter().filter(|(_, refused)| *refused).count();
+    assert!((20..40).contains(&refused), "{refused}");
+    drop(unread);
+    let again = std::time::Instant::now();
+    while ask().await.1 {
+        assert!(again.elapsed() < LONG, "there is no room again");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[test]
+fn who_resets_streams_as_fast_as_it_opens_them_is_cut_off() {
+    let cluster = Cluster::start(1);
+    let mut flood = connect(&cluster.grpc(0));
+    flood.write_all(PREFACE).unwrap();
+    let mut frames = Vec::new();
+    for stream in (1..20_000_u32).step_by(2) {
+        let number = stream.to_be_bytes();
+        // HEADERS with END_HEADERS: POST http / (RFC 7541, appendix A); then RST_STREAM with CANCEL.
+        frames.extend([&[0, 0, 3, 1, 4][..], &number, &[0x83, 0x86, 0x84]].concat());
+        frames.extend([&[0, 0, 4, 3, 0][..], &number, &8_u32.to_be_bytes()].concat());
+    }
+    // It may be cut off before it has said all.
+    let _ = flood.write_all(&frames);
+    let mut said = Vec::new();
+    let ended = flood.read_to_end(&mut said);
+    assert!(ended.is_ok() || ended.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionReset));
+    cluster.ok(&["apply", "-f", "-"], &service("web"));
+}
+
+#[test]
+fn servers_that_hang_hold_up_no_read_that_another_can_answer() {
+    let cluster = Cluster::start(3);
+    cluster.ok(&["apply", "-f", "-"], &service("web"));
+    let last = cluster.grpc(2);
+    eventually("the third one has it", || {
+        let mut command = cluster.fairlead();
+        command.args(["--insecure", "--server", &last, "get", "svc", "web", "--stale"]);
+        crate::common::run(&mut command, "").status.success().then_some(())
+    });
+    for index in [0, 1] {
+        cluster.servers[index].as_ref().unwrap().signal(Signal::SIGSTOP);
+    }
+    // One attempt alone may take as long.
+    let found = cluster.run(&["--request-timeout", "9s", "get", "svc", "web", "--stale", "-o", "name"], "");
+    assert_eq!(text(&found.stdout), "service/web\n", "{}", text(&found.stderr));
+}

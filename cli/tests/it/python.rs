@@ -1,0 +1,68 @@
+//! Kubernetes' Python client, from PyPI as it is, against a server with certificates and an agent: `python/session.py`.
+//!
+//! Needs `deploy/build/python-client.sh` to have fetched it, or the network to do so.
+
+use crate::common::{Cluster, text};
+use crate::conformance::Found;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+/// The Python that has the client; made, if need be.
+fn python() -> PathBuf {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/build/python-client.sh");
+    let output = Command::new(script).output().unwrap();
+    assert!(output.status.success(), "the client can't be fetched: {}", text(&output.stderr));
+    PathBuf::from(text(&output.stdout).trim())
+}
+
+/// The session, which ends with the test.
+struct Session(Child);
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn the_python_client_finds_what_it_finds_with_kubernetes() {
+    let python = python();
+    let mut cluster = Cluster::start_secure(1, &[]);
+    let (admin, bob) = cluster.kubeconfigs("team");
+    let _agent = cluster.agent("a1");
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python/session.py");
+    let errors = cluster.dir.path().join("session.log");
+    let mut command = Command::new("timeout");
+    command.arg("300").arg(python).arg("-B").arg(script).arg(admin).arg(bob).env("HOME", cluster.dir.path());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).unwrap());
+    let mut session = Session(command.spawn().unwrap());
+    let (mut answers, lines) = (session.0.stdin.take().unwrap(), BufReader::new(session.0.stdout.take().unwrap()));
+    let (mut found, mut backup) = (Found::default(), PathBuf::new());
+    for line in lines.lines() {
+        let line = line.unwrap();
+        eprintln!("{line}");
+        match line.split_once(": ") {
+            Some(("ask", "restart")) => {
+                cluster.servers[0].as_mut().unwrap().kill_9();
+                cluster.start_server(0);
+                cluster.wait_ready();
+            }
+            Some(("ask", "backup")) => backup = cluster.backup(),
+            Some(("ask", "restore")) => cluster.restore(&backup),
+            Some((row, what)) => match what.strip_prefix("differs: ") {
+                Some(how) => found.differs(row, how),
+                None => found.works(row),
+            },
+            None => panic!("{line}"),
+        }
+        if line.starts_with("ask: ") {
+            writeln!(answers, "done").unwrap();
+        }
+    }
+    let ended = session.0.wait().unwrap();
+    assert!(ended.success(), "{}\n{}", std::fs::read_to_string(errors).unwrap(), cluster.logs());
+    assert!(!cluster.servers[0].as_ref().unwrap().output().contains("panicked"));
+    found.keep("python");
+}

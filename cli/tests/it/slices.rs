@@ -1,0 +1,160 @@
+//! EndpointSlices that somebody wrote by hand, from a manifest to DNS and to what a node's kernel should hold.
+//!
+//! Needs dig.
+
+use crate::common::{Cluster, FAIRLEAD, Process, eventually, text};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::process::Command;
+
+/// A service without a selector and one that is headless; hosts of two zones behind each, one of them not ready.
+const MANIFESTS: &str = r"
+apiVersion: v1
+kind: Service
+metadata: {name: db}
+spec:
+  trafficDistribution: PreferSameZone
+  ports: [{name: pg, port: 5432}, {name: admin, port: 80}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: peers}
+spec:
+  clusterIP: None
+  ports: [{name: raft, port: 7000}]
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: db-east, labels: {kubernetes.io/service-name: db}}
+addressType: IPv4
+ports: [{name: pg, port: 15432}, {name: other, port: 81}]
+endpoints:
+- {addresses: [192.0.2.1], zone: east}
+- {addresses: [192.0.2.2], zone: east, conditions: {ready: false}}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: db-west, labels: {kubernetes.io/service-name: db}}
+addressType: IPv4
+ports: [{name: pg, port: 15432}]
+endpoints:
+- {addresses: [192.0.2.3], zone: west}
+- {addresses: [192.0.2.1], zone: east}
+---
+apiVersion: discovery.k8s.io/v1
+kind: EndpointSlice
+metadata: {name: peers-1, labels: {kubernetes.io/service-name: peers}}
+addressType: IPv4
+ports: [{name: raft, port: 7001}]
+endpoints:
+- {addresses: [192.0.2.11], hostname: peer-a}
+- {addresses: [192.0.2.12]}
+- {addresses: [192.0.2.13], hostname: peer-c, conditions: {ready: false}}
+";
+
+fn dig(cluster: &Cluster, name: &str, kind: &str) -> BTreeSet<String> {
+    let port = cluster.dns_port(0).to_string();
+    let name = format!("{name}.default.svc.cluster.local");
+    let output =
+        Command::new("dig").args(["+short", "+tries=1", "+time=2", "@127.0.0.1", "-p", &port, kind, &name]).output();
+    text(&output.unwrap().stdout).lines().map(str::to_owned).collect()
+}
+
+fn set(texts: &[&str]) -> BTreeSet<String> {
+    texts.iter().map(|text| (*text).to_owned()).collect()
+}
+
+/// The endpoints that the node should have for a port of service db.
+fn backends(cluster: &Cluster, port: u64) -> Option<BTreeSet<String>> {
+    let shown: Value = serde_json::from_str(&cluster.ok(&["dataplane", "list", "-o", "json"], "")).unwrap();
+    let frontends = shown.pointer("/nodes/0/frontends")?.as_array()?.clone();
+    let found = frontends
+        .iter()
+        .find(|one| one["service"].as_str().unwrap().starts_with("default/db") && one["port"] == port)?;
+    Some(found["backends"].as_array()?.iter().map(|one| one.as_str().unwrap().to_owned()).collect())
+}
+
+#[test]
+fn hosts_behind_a_hand_written_slice_are_found_by_name_and_served_by_nodes() {
+    let cluster = Cluster::start(1);
+    let mut agent = Command::new(FAIRLEAD);
+    agent.args(["--insecure", "--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-name", "node1"]);
+    agent.args(["--node-ip", "127.0.0.1", "--node-labels", "topology.kubernetes.io/zone=east", "--state-dir"]);
+    let state = cluster.dir.path().join("agent");
+    let _agent = Process::start(agent.arg(&state), cluster.dir.path().join("agent.log"));
+    let applied = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
+    assert!(applied.contains("endpointslice.discovery.k8s.io/db-east created"), "{applied}");
+    let again = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
+    assert_eq!(again.lines().filter(|line| line.ends_with(" unchanged")).count(), 5, "{again}");
+    // A port is served by ports of its name; in the node's zone, once however many slices give it.
+    let served = |expect: &[&str]| {
+        eventually(&format!("node1 to serve {expect:?}"), || (backends(&cluster, 5432)? == set(expect)).then_some(()));
+    };
+    served(&["192.0.2.1:15432"]);
+    assert_eq!(backends(&cluster, 80), Some(set(&[])), "no slice has a port named admin");
+    // DNS: addresses of those that are ready, host names, ports.
+    let found = |name: &str, kind: &str, expect: &[&str]| {
+        eventually(&format!("{kind} of {name}"), || (dig(&cluster, name, kind) == set(expect)).then_some(()));
+    };
+    found("peers", "A", &["192.0.2.11", "192.0.2.12"]);
+    found("peer-a.peers", "A", &["192.0.2.11"]);
+    found("192-0-2-12.peers", "A", &["192.0.2.12"]);
+    found("peer-c.peers", "A", &[]);
+    let srv = |label: &str| format!("0 50 7001 {label}.peers.default.svc.cluster.local.");
+    found("_raft._tcp.peers", "SRV", &[&srv("peer-a"), &srv("192-0-2-12")]);
+    // A change, a move to another service and a deletion are seen at once.
+    let ready = MANIFESTS.replace("conditions: {ready: false}", "conditions: {ready: true}");
+    cluster.ok(&["apply", "-f", "-"], &ready);
+    served(&["192.0.2.1:15432", "192.0.2.2:15432"]);
+    found("peer-c.peers", "A", &["192.0.2.13"]);
+    cluster.ok(&["label", "endpointslice", "db-east", "kubernetes.io/service-name=peers", "--overwrite"], "");
+    served(&["192.0.2.1:15432"]);
+    found("peers", "A", &["192.0.2.1", "192.0.2.11", "192.0.2.12", "192.0.2.13", "192.0.2.2"]);
+    let deleted = cluster.ok(&["delete", "endpointslice", "--all"], "");
+    assert_eq!(deleted.lines().count(), 3, "{deleted}");
+    served(&[]);
+    found("peers", "A", &[]);
+}
+
+#[test]
+fn the_command_line_shows_slices_of_both_kinds_and_says_what_is_wrong() {
+    let cluster = Cluster::start(1);
+    cluster.ok(&["apply", "-f", "-"], MANIFESTS);
+    cluster.ok(&["apply", "-f", "-"], &crate::common::service("web"));
+    let names = |args: &[&str]| -> Vec<String> {
+        let shown = cluster.ok(&[&["get", "endpointslices", "-o", "name"], args].concat(), "");
+        shown.lines().map(|line| line.trim_start_matches("endpointslice.discovery.k8s.io/").to_owned()).collect()
+    };
+    let all = names(&[]);
+    assert_eq!(all[..3], ["db-east", "db-west", "peers-1"]);
+    assert!(all.len() == 4 && all[3].starts_with("web-fl-"), "{all:?}");
+    assert_eq!(names(&["-l", "kubernetes.io/service-name=db"]), ["db-east", "db-west"]);
+    assert_eq!(names(&["--field-selector", &format!("metadata.name={}", all[3])]), [all[3].as_str()]);
+    assert_eq!(names(&[&all[3]]), [all[3].as_str()]);
+    let described = cluster.ok(&["describe", "svc", "db"], "");
+    assert!(described.contains("192.0.2.1:15432"), "{described}");
+    // The record shows them all, and is nobody's to delete.
+    let record = cluster.ok(&["get", "endpoints", "db", "-o", "jsonpath={.subsets[*].addresses[*].ip}"], "");
+    assert_eq!(record, "192.0.2.1 192.0.2.1 192.0.2.3", "by ports, which differ");
+    for (args, says) in [
+        (
+            &["delete", "endpoints", "db"] as &[&str],
+            "endpointslices give them: delete or change those instead (db-east, db-west)",
+        ),
+        (&["delete", "endpointslice", &all[3]], "it is rendered from endpoints \"web\""),
+        (&["delete", "endpointslice", "nope"], "endpointslices.discovery.k8s.io \"nope\" not found"),
+        (&["get", "endpointslice", "web-fl-bbbbb"], "endpointslices.discovery.k8s.io \"web-fl-bbbbb\" not found"),
+    ] {
+        let refused = cluster.run(args, "");
+        assert!(!refused.status.success(), "{args:?}");
+        assert!(text(&refused.stderr).contains(says), "{args:?}: {}", text(&refused.stderr));
+    }
+    let why = text(&cluster.run(&["why", "db"], "").stdout);
+    assert!(why.contains("its port 80 is served by endpoint ports of the same name, \"admin\" (TCP)"), "{why}");
+    // What it was, and back.
+    cluster.ok(&["delete", "endpointslice", "peers-1"], "");
+    let history = cluster.ok(&["history", "endpointslice", "peers-1", "--no-headers"], "");
+    let first = history.split_whitespace().next().unwrap();
+    cluster.ok(&["rollback", "endpointslice", "peers-1", "--to-revision", first], "");
+    assert_eq!(names(&[]).len(), 4);
+}

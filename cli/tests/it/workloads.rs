@@ -1,0 +1,329 @@
+//! Workloads of a host from outside: a real server, a real agent, files that come, break and go, an agent that is killed
+//! meanwhile, a unit that is held; and what a node's certificate may write.
+
+use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
+use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE};
+use fairlead_proto::tls::{self, Credentials, SERVER_NAME, Transport};
+use fairlead_proto::token::JoinToken;
+use fairlead_proto::v1::workloads_client::WorkloadsClient;
+use fairlead_proto::v1::{Container, DeletePodRequest, ObjectMeta, Pod, PodSpec, TellRequest, WritePodRequest};
+use fairlead_testkit::bus::{Daemon, Fact, Facts, Systemd};
+use serde_json::Value;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+
+/// One node of a secure cluster of one.
+struct Host {
+    cluster: Cluster,
+    token: String,
+    workloads: PathBuf,
+    flags: Vec<String>,
+    agent: Option<Process>,
+}
+
+impl Host {
+    fn start(flags: &[&str]) -> Self {
+        let cluster = Cluster::start_secure(1, &[]);
+        let token = cluster.ok(&["token", "create"], "").trim().to_owned();
+        let workloads = cluster.dir.path().join("workloads.d");
+        std::fs::create_dir(&workloads).unwrap();
+        let flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
+        let mut host = Self { cluster, token, workloads, flags, agent: None };
+        host.start_agent();
+        host
+    }
+
+    fn start_agent(&mut self) {
+        let mut command = Command::new(FAIRLEAD);
+        command.args(["--server", &self.cluster.grpc(0), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
+        command.args(["--node-name", "n1", "--renew-seconds", "1", "--grace-seconds", "4"]).args(&self.flags);
+        command
+            .arg("--workloads-dir")
+            .arg(&self.workloads)
+            .arg("--state-dir")
+            .arg(self.cluster.dir.path().join("agent"));
+        command.env("FAIRLEAD_TOKEN", &self.token);
+        self.agent = Some(Process::start(&mut command, self.cluster.dir.path().join("agent.log")));
+    }
+
+    fn log(&self) -> String {
+        self.agent.as_ref().map(Process::output).unwrap_or_default()
+    }
+
+    /// Written whole beside it, and put in its place at once.
+    fn file(&self, name: &str, text: &str) {
+        let aside = self.workloads.join(format!(".{name}"));
+        std::fs::write(&aside, text).unwrap();
+        std::fs::rename(aside, self.workloads.join(name)).unwrap();
+    }
+
+    fn pod(&self, name: &str) -> Option<Value> {
+        let output = self.cluster.run(&["get", "pod", name, "-o", "json"], "");
+        output.status.success().then(|| serde_json::from_slice(&output.stdout).unwrap())
+    }
+
+    fn uid(&self, name: &str) -> String {
+        self.pod(name).unwrap_or_else(|| panic!("no pod {name}\n{}", self.log()))["metadata"]["uid"]
+            .as_str()
+            .unwrap()
+            .to_owned()
+    }
+
+    fn is_ready(&self, name: &str) -> bool {
+        let ready = |pod: Value| {
+            let conditions = pod["status"]["conditions"].as_array().cloned().unwrap_or_default();
+            conditions.iter().any(|one| one["type"] == "Ready" && one["status"] == "True")
+        };
+        self.pod(name).is_some_and(ready)
+    }
+
+    fn wait_ready(&self, name: &str) -> Duration {
+        let begun = Instant::now();
+        eventually(&format!("{name} is ready"), || self.is_ready(name).then_some(()));
+        begun.elapsed()
+    }
+
+    fn wait_gone(&self, name: &str) {
+        eventually(&format!("{name} is gone"), || self.pod(name).is_none().then_some(()));
+    }
+
+    fn endpoints(&self, service: &str) -> String {
+        self.cluster.ok(&["get", "endpoints", service, "-o", "json"], "")
+    }
+
+    /// What `check` says of this node's workloads, and whether all is well.
+    fn check(&self) -> (String, bool) {
+        let output = self.cluster.run(&["check"], "");
+        (text(&output.stdout), output.status.success())
+    }
+}
+
+#[test]
+fn files_are_pods_and_an_agent_that_was_killed_finds_what_became_of_them() {
+    let mut host = Host::start(&["--systemd", "off"]);
+    host.cluster.ok(&["apply", "-f", "-"], &service("web"));
+    let other = "apiVersion: v1\nkind: Pod\nmetadata: {name: other, annotations: {kubernetes.io/config.source: api}}\n\
+                 spec: {nodeName: n1, containers: [{name: c, image: i}]}\n";
+    host.cluster.ok(&["apply", "-f", "-"], other);
+    eventually("the agent is there", || host.is_ready("other").then_some(()));
+    let others = host.uid("other");
+
+    host.file("web.yaml", "name: web\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
+    let took = host.wait_ready("web-n1");
+    println!("a new file is a ready pod after {took:?}");
+    assert!(took < Duration::from_secs(10), "{took:?}: not by the clock");
+    eventually("an endpoint", || host.endpoints("web").contains("127.0.0.1").then_some(()));
+    let web = host.uid("web-n1");
+
+    // A label changes the pod; a port makes it another one.
+    host.file("web.yaml", "name: web\nlabels: {app: web, v: \"2\"}\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
+    eventually("the label", || (host.pod("web-n1")?["metadata"]["labels"]["v"] == "2").then_some(()));
+    assert_eq!(host.uid("web-n1"), web);
+    assert!(host.is_ready("web-n1"), "it stayed what it was");
+    host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
+    // Between the two there may be none.
+    eventually("another pod", || (host.pod("web-n1")?["metadata"]["uid"] != web.as_str()).then_some(()));
+    host.wait_ready("web-n1");
+
+    // A broken file: said by `check` and an event, and the pod stays.
+    assert!(host.check().0.contains("workloads of the host: 1 of file"), "{}", host.check().0);
+    let web = host.uid("web-n1");
+    host.file("web.yaml", "name: web\nprots: [8080]\n");
+    eventually("check says it", || host.check().0.contains("web.yaml: unknown field").then_some(()));
+    assert!(!host.check().1);
+    eventually("an event says it", || {
+        let events = host.cluster.ok(&["events", "--for", "node/n1"], "");
+        (events.contains("InvalidWorkload") && events.contains("web.yaml")).then_some(())
+    });
+    assert_eq!(host.uid("web-n1"), web);
+
+    // The agent dies; the file stays broken, another comes, and the agent is back: nothing is known, nothing is deleted.
+    host.agent.as_mut().unwrap().kill_9();
+    host.file("db.yaml", "name: db\nports: [5432]\nterminationGracePeriodSeconds: 1\n");
+    host.start_agent();
+    host.wait_ready("db-n1");
+    assert_eq!(host.uid("web-n1"), web, "{}", host.log());
+    host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
+    eventually("all is well", || host.check().1.then_some(()));
+    assert_eq!(host.uid("web-n1"), web, "{}", host.log());
+
+    // It dies once more, and the file goes meanwhile.
+    let db = host.uid("db-n1");
+    host.agent.as_mut().unwrap().kill_9();
+    std::fs::remove_file(host.workloads.join("web.yaml")).unwrap();
+    host.start_agent();
+    host.wait_gone("web-n1");
+    eventually("no endpoint", || (!host.endpoints("web").contains("127.0.0.1")).then_some(()));
+    host.wait_ready("db-n1");
+    assert_eq!((host.uid("db-n1"), host.uid("other")), (db.clone(), others.clone()), "{}", host.log());
+
+    // Without the folder nothing is known, for some minutes.
+    std::fs::rename(&host.workloads, host.cluster.dir.path().join("aside")).unwrap();
+    eventually("check says it", || host.check().0.contains("there is no folder").then_some(()));
+    assert_eq!(host.uid("db-n1"), db);
+    std::fs::rename(host.cluster.dir.path().join("aside"), &host.workloads).unwrap();
+    eventually("all is well", || host.check().1.then_some(()));
+    assert_eq!((host.uid("db-n1"), host.uid("other")), (db, others), "{}", host.log());
+}
+
+#[test]
+fn a_unit_is_held_until_every_node_knows() {
+    let daemon = Daemon::start();
+    let file = crate::common::write(daemon.dir.path(), "web.service", "[Service]\n[X-Fairlead]\nPort=http=8080\n");
+    let web = Fact { active: "active".into(), invocation: 1, files: vec![file], user: "www".into() };
+    let facts: Facts = Arc::new(Mutex::new([("web.service".to_owned(), web)].into()));
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let systemd = runtime.block_on(Systemd::start(&daemon, facts));
+    let change = |active: &str, invocation: u8| {
+        let fact = |fact: &mut Fact| (fact.active, fact.invocation) = (active.to_owned(), invocation);
+        runtime.block_on(systemd.change("web.service", fact));
+    };
+    let mut host = Host::start(&["--systemd", &daemon.address()]);
+    let state_dir = host.cluster.dir.path().join("agent");
+    let hold = |unit: &str, flags: &[&str]| {
+        let mut command = Command::new(FAIRLEAD);
+        command.args(["agent", "hold", unit, "--linger", "0s", "--state-dir"]).arg(&state_dir).args(flags);
+        command
+    };
+    host.wait_ready("web-n1");
+    let first = host.uid("web-n1");
+
+    change("deactivating", 1);
+    let begun = Instant::now();
+    let held = run(&mut hold("web.service", &[]), "");
+    println!("held for {:?}", begun.elapsed());
+    assert_eq!((text(&held.stdout).trim(), held.status.success()), ("held: 1 pods", true), "{held:?}\n{}", host.log());
+    assert!(host.pod("web-n1").is_none_or(|pod| pod["metadata"]["deletionTimestamp"].is_string()));
+    change("inactive", 1);
+    host.wait_gone("web-n1");
+
+    // It starts: its pod is there, and isn't ready before systemd says that the unit is up.
+    change("activating", 2);
+    eventually("a pod", || host.pod("web-n1"));
+    let mut starts = Process::start(&mut hold("web.service", &["--start"]), host.cluster.dir.path().join("hold.log"));
+    assert_eq!(starts.wait(Duration::from_millis(500)), None, "{}", starts.output());
+    assert!(!host.is_ready("web-n1"));
+    change("active", 2);
+    assert!(starts.wait(Duration::from_secs(20)).is_some_and(|status| status.success()), "{}", starts.output());
+    assert!(host.is_ready("web-n1") && host.uid("web-n1") != first, "{}", host.log());
+
+    // Who is no workload has nothing to wait for, and a start that is asked for in vain ends.
+    assert_eq!(text(&run(&mut hold("other.service", &[]), "").stdout).trim(), "held: 0 pods");
+    let unknown = run(&mut hold("other.service", &["--start"]), "");
+    assert!(!unknown.status.success() && text(&unknown.stderr).contains("not known as a workload"), "{unknown:?}");
+    host.agent.as_mut().unwrap().kill_9();
+    let begun = Instant::now();
+    let alone = run(&mut hold("web.service", &[]), "");
+    assert!(!alone.status.success() && begun.elapsed() < Duration::from_secs(5), "{alone:?}");
+}
+
+async fn connect(address: &str, credentials: &Credentials) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let transport = Transport::tls(tls::client_config(credentials).unwrap());
+    transport.connect(endpoint, SERVER_NAME).await.unwrap()
+}
+
+/// A pod that stands for something on a node's host.
+fn workload(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
+    let marks = [(SOURCE, "file"), (ORIGIN, "web.yaml"), (HASH, "1-1"), (MIRROR, "1")];
+    let metadata = ObjectMeta {
+        name: name.into(),
+        namespace: "default".into(),
+        annotations: marks.map(|(key, value)| (key.to_owned(), value.to_owned())).into(),
+        ..ObjectMeta::default()
+    };
+    let container = Container { name: "c".into(), image: "i".into(), ..Container::default() };
+    let spec = PodSpec { node_name: node.into(), containers: vec![container], ..PodSpec::default() };
+    let mut pod = Pod { metadata: Some(metadata), spec: Some(spec), ..Pod::default() };
+    change(&mut pod);
+    pod
+}
+
+#[test]
+fn a_node_writes_workloads_of_its_own_and_nothing_else() {
+    let cluster = Cluster::start_secure(1, &[]);
+    let joins: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
+    let address = cluster.grpc(0);
+    let by_hand = |name: &str| {
+        let pod = format!(
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec: {{nodeName: n1, containers: [{{name: c, image: i}}]}}\n"
+        );
+        cluster.ok(&["apply", "-f", "-"], &pod);
+    };
+    by_hand("web-n1");
+    let uid = |name: &str| {
+        let pod: Value = serde_json::from_str(&cluster.ok(&["get", "pod", name, "-o", "json"], "")).unwrap();
+        pod["metadata"]["uid"].as_str().unwrap().to_owned()
+    };
+    let write = |pod: Pod, uid: &str| WritePodRequest { node: "n1".into(), pod: Some(pod), uid: uid.into() };
+    let delete = |name: &str, uid: &str| DeletePodRequest {
+        node: "n1".into(),
+        namespace: "default".into(),
+        name: name.into(),
+        uid: uid.into(),
+        grace_period_seconds: 0,
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.block_on(async {
+        let own = fairlead_proto::enroll::node(&address, &joins, "n1").await.unwrap();
+        let other = fairlead_proto::enroll::node(&address, &joins, "n2").await.unwrap();
+        let mut n1 = WorkloadsClient::new(connect(&address, &own).await);
+        let mut n2 = WorkloadsClient::new(connect(&address, &other).await);
+        let code = |answer: Result<_, tonic::Status>| {
+            answer.map(|_: tonic::Response<_>| Code::Ok).unwrap_or_else(|it| it.code())
+        };
+
+        for (what, pod) in [
+            ("another node's", workload("db-n2", "n2", |_| {})),
+            ("nobody's", workload("db-n1", "", |_| {})),
+            ("another name", workload("db", "n1", |_| {})),
+            ("without marks", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear())),
+            ("finalizers", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().finalizers.push("a/b".into()))),
+        ] {
+            assert_eq!(code(n1.write_pod(write(pod, "")).await), Code::PermissionDenied, "{what}");
+        }
+        // In another's name, whatever the pod says.
+        let forged = WritePodRequest { node: "n1".into(), ..write(workload("db-n1", "n1", |_| {}), "") };
+        assert_eq!(code(n2.write_pod(forged).await), Code::PermissionDenied);
+        // What users made is not its own, though it is bound to it.
+        assert_eq!(code(n1.delete_pod(delete("web-n1", &uid("web-n1"))).await), Code::PermissionDenied);
+        assert_eq!(code(n1.write_pod(write(workload("web-n1", "n1", |_| {}), "")).await), Code::AlreadyExists);
+        let taken = write(workload("web-n1", "n1", |_| {}), &uid("web-n1"));
+        assert_eq!(code(n1.write_pod(taken).await), Code::PermissionDenied);
+
+        assert_eq!(code(n1.write_pod(write(workload("db-n1", "n1", |_| {}), "")).await), Code::Ok);
+        let db = uid("db-n1");
+        let labelled = workload("db-n1", "n1", |pod| {
+            pod.metadata.as_mut().unwrap().labels.insert("a".into(), "b".into());
+        });
+        assert_eq!(code(n1.write_pod(write(labelled, &db)).await), Code::Ok);
+        assert_eq!(uid("db-n1"), db);
+        let moved = workload("db-n1", "n1", |pod| pod.spec.as_mut().unwrap().host_network = true);
+        assert_eq!(code(n1.write_pod(write(moved, &db)).await), Code::InvalidArgument, "a spec stays what it is");
+        assert_eq!(code(n1.write_pod(write(workload("db-n1", "n1", |_| {}), "other")).await), Code::Aborted);
+        assert_eq!(code(n1.delete_pod(delete("db-n1", "other")).await), Code::Aborted);
+        assert_eq!(
+            code(n2.delete_pod(DeletePodRequest { node: "n2".into(), ..delete("db-n1", &db) }).await),
+            Code::PermissionDenied
+        );
+        assert_eq!(code(n1.delete_pod(delete("db-n1", &db)).await), Code::Ok);
+        assert_eq!(code(n1.delete_pod(delete("db-n1", &db)).await), Code::NotFound);
+
+        // The same event told again happened again: one object, told twice.
+        let tell =
+            |node: &str| TellRequest { node: node.into(), reason: "X".into(), message: "m".into(), warning: true };
+        assert_eq!(code(n2.tell(tell("n1")).await), Code::PermissionDenied);
+        for _ in 0..2 {
+            assert_eq!(code(n1.tell(tell("n1")).await), Code::Ok);
+        }
+    });
+    let events: Value = serde_json::from_str(&cluster.ok(&["get", "events", "-o", "json"], "")).unwrap();
+    let told = events["items"].as_array().unwrap().iter().filter(|event| event["reason"] == "X");
+    let of_node = |event: &Value| event["involvedObject"]["name"] == "n1" && event["type"] == "Warning";
+    assert_eq!(told.map(of_node).collect::<Vec<_>>(), [true, true], "{events}");
+    assert!(Path::new(&cluster.data_dir(0).join("audit.log")).exists());
+}

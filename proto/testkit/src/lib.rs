@@ -1,0 +1,18 @@
+//! Fixtures that the tests of several crates share. This crate is a dev-dependency only.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
+pub mod bus;
+pub mod fuzz;
+pub mod net;
+mod ports;
+
+pub use ports::free_port;
+
+/// Returns the full name of the running test, for tests that start themselves again with `--exact`.
+///
+/// Call it on the test's own thread, which the test harness names after the test.
+pub fn current_test_name() -> String {
+    let name = std::thread::current().name().unwrap_or("main").to_owned();
+    assert_ne!(name, "main", "not called on a test's thread");
+    name
+}

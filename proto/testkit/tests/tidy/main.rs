@@ -1,0 +1,12 @@
+//! Checks of the repository itself: its source files, documents and set-up scripts.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod documents;
+mod mistakes;
+mod setup;
+mod sources;
+
+/// Returns the top directory of the repository.
+fn root() -> std::path::PathBuf {
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}

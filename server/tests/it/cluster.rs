@@ -1,0 +1,215 @@
+//! A cluster in one process, on loopback and temporary RocksDBs: members that are started, stopped and killed one by one.
+
+pub use crate::silent::Silent;
+use fairlead_proto::internal::v1::{Outcome, Put, command, put};
+use fairlead_proto::v1::{Kind, Namespace, ObjectMeta, RequestId};
+use fairlead_server::api::objects::ObjectsService;
+use fairlead_server::raft::{Consensus, ConsensusConfig, StartError};
+use fairlead_server::write::{Writer, stamp};
+use fairlead_testkit::free_port;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
+
+/// A member on a runtime of its own, which can be killed.
+pub struct Running {
+    pub consensus: Consensus,
+    runtime: Runtime,
+}
+
+/// Members that know each other.
+pub struct Cluster {
+    dir: PathBuf,
+    /// Removed with this.
+    temporary: Option<tempfile::TempDir>,
+    /// Names and peer addresses.
+    pub list: Vec<(String, String)>,
+    /// Those that run.
+    pub members: Vec<Option<Running>>,
+    snapshot_entries: u64,
+    /// For members that start from now on.
+    pub election_ms: (u64, u64),
+}
+
+impl Drop for Cluster {
+    /// Waits until databases are closed: a process that ends before takes RocksDB's globals away under its threads.
+    fn drop(&mut self) {
+        let runtimes: Vec<Runtime> = self.members.drain(..).flatten().map(|running| running.runtime).collect();
+        let close = || runtimes.into_iter().for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5)));
+        let _ = std::thread::spawn(close).join();
+    }
+}
+
+impl Running {
+    pub async fn start(config: ConsensusConfig) -> Self {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        loop {
+            let starting = Consensus::start(config.clone(), Arc::new(Silent));
+            match runtime.spawn(starting).await.unwrap() {
+                Ok(consensus) => return Self { consensus, runtime },
+                // The port or the database of a killed member may take a moment to be let go.
+                Err(error @ (StartError::Listen { .. } | StartError::Open(_))) => {
+                    assert!(Instant::now() < deadline, "{error}");
+                }
+                Err(error) => panic!("{error}"),
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
+
+impl Cluster {
+    pub async fn start(count: usize, snapshot_entries: u64) -> Self {
+        let mut cluster = Self::prepare(count, snapshot_entries);
+        // Each waits for a majority.
+        let all = (0..count).map(|index| Running::start(cluster.config(index)));
+        cluster.members = futures::future::join_all(all).await.into_iter().map(Some).collect();
+        cluster
+    }
+
+    pub fn prepare(count: usize, snapshot_entries: u64) -> Self {
+        let list = (1..=count).map(|number| (format!("n{number}"), format!("127.0.0.1:{}", free_port()))).collect();
+        let temporary = tempfile::tempdir().unwrap();
+        let mut cluster = Self::at(temporary.path().to_owned(), list, snapshot_entries);
+        cluster.temporary = Some(temporary);
+        cluster
+    }
+
+    /// One whose data another process has, or will have.
+    pub fn at(dir: PathBuf, list: Vec<(String, String)>, snapshot_entries: u64) -> Self {
+        Self {
+            dir,
+            temporary: None,
+            members: list.iter().map(|_| None).collect(),
+            list,
+            snapshot_entries,
+            election_ms: ConsensusConfig::default().election_ms,
+        }
+    }
+
+    pub fn data_dir(&self, index: usize) -> PathBuf {
+        self.dir.join(&self.list[index].0)
+    }
+
+    pub fn config(&self, index: usize) -> ConsensusConfig {
+        ConsensusConfig {
+            name: self.list[index].0.clone(),
+            data_dir: self.data_dir(index),
+            listen_peer: self.list[index].1.parse().unwrap(),
+            grpc_address: format!("grpc-of-{}", self.list[index].0),
+            initial_cluster: self.list.clone(),
+            snapshot_entries: self.snapshot_entries,
+            keep_entries: 10,
+            election_ms: self.election_ms,
+            ..ConsensusConfig::default()
+        }
+    }
+
+    pub async fn start_member(&mut self, index: usize) {
+        self.members[index] = Some(Running::start(self.config(index)).await);
+    }
+
+    /// Hands over and stops.
+    pub async fn stop_member(&mut self, index: usize) {
+        let running = self.members[index].take().unwrap();
+        running.consensus.shutdown().await;
+        running.runtime.shutdown_background();
+    }
+
+    /// Takes a killed member's disk away.
+    pub fn wipe(&self, index: usize) {
+        let away = tempfile::tempdir_in(&self.dir).unwrap().keep();
+        std::fs::rename(self.data_dir(index), away.join("was")).unwrap();
+    }
+
+    /// Drops everything where it stands.
+    pub fn kill_member(&mut self, index: usize) {
+        if let Some(running) = self.members[index].take() {
+            running.runtime.shutdown_background();
+        }
+    }
+
+    pub fn member(&self, index: usize) -> &Consensus {
+        &self.members[index].as_ref().unwrap().consensus
+    }
+
+    /// What clients see of a member.
+    pub fn face(&self, index: usize) -> ObjectsService {
+        let consensus = self.member(index).clone();
+        ObjectsService::new(consensus.clone(), Writer::new(consensus), CancellationToken::new())
+    }
+
+    pub async fn leader(&self) -> usize {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        loop {
+            let leading = (0..self.members.len())
+                .find(|index| self.members[*index].as_ref().is_some_and(|running| running.consensus.is_leader()));
+            if let Some(leader) = leading {
+                return leader;
+            }
+            assert!(Instant::now() < deadline, "no leader");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Creates a namespace through a member, trying again with the same request id while nobody leads.
+    pub async fn create(&self, through: usize, name: &str) -> Outcome {
+        let deadline = Instant::now() + Duration::from_secs(15);
+        let request = RequestId { client: format!("test-{name}"), sequence: 1, ..RequestId::default() };
+        loop {
+            match self.member(through).propose(stamp(create(name), Some(request.clone()))).await {
+                Ok(outcome) => return outcome,
+                Err(error) => assert!(Instant::now() < deadline, "{error}"),
+            }
+        }
+    }
+
+    pub async fn names(&self, through: usize) -> Vec<String> {
+        let deadline = Instant::now() + Duration::from_secs(15);
+        loop {
+            match self.member(through).read().await {
+                Ok(snapshot) => {
+                    return snapshot
+                        .state
+                        .list(Kind::Namespace, "")
+                        .map(|object| object.metadata().name.clone())
+                        .collect();
+                }
+                Err(error) => assert!(Instant::now() < deadline, "{error}"),
+            }
+        }
+    }
+
+    /// Waits until every running member has one revision and one digest.
+    pub async fn converge(&self) {
+        let deadline = Instant::now() + Duration::from_secs(20);
+        loop {
+            let seen: Vec<_> = self
+                .members
+                .iter()
+                .flatten()
+                .map(|running| running.consensus.local())
+                .map(|snapshot| (snapshot.state.revision(), snapshot.state.digest_hex()))
+                .collect();
+            if seen.windows(2).all(|pair| pair[0] == pair[1]) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "members differ: {seen:?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// The command that creates a namespace.
+pub fn create(name: &str) -> command::Kind {
+    let metadata = ObjectMeta { name: name.into(), uid: format!("uid-{name}"), ..ObjectMeta::default() };
+    let object = Box::new(Namespace { metadata: Some(metadata), ..Namespace::default() }.into());
+    command::Kind::Put(Put {
+        object: Some(object),
+        precondition: Some(put::Precondition::Create(true)),
+        status_only: false,
+    })
+}

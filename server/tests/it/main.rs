@@ -1,0 +1,7 @@
+//! Integration tests of servers that run in the test process.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod cluster;
+mod crash;
+mod silent;
+mod three_servers;
