@@ -1,95 +1,105 @@
-# What a newcomer types. Every target does its own set-up, as root on a Debian 12 with Rust, and says what it does.
-# `make` alone lists the targets. CARGO_TARGET_DIR and FAIRLEAD_CACHE move what is built.
+# Every target does its own set-up on Debian 12 with Rust, and prints what it installs. `make` alone lists the targets.
+# CARGO_TARGET_DIR and FAIRLEAD_CACHE move what is built and downloaded. See docs/contributing.md.
 SHELL := /bin/bash
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 FAIRLEAD := $(TARGET)/release/fairlead
 PREPARE := deploy/build/packages.sh
-# With the tests' profile everything is built as for the tests: one build less.
-PROGRAM := $(if $(filter dev,$(PROFILE)),--workspace,--package fairlead) --bins
+BUILD := deploy/build/build.sh
+STAGE := deploy/build/stage.sh
+# Runs a cargo command that links RocksDB built from source.
+SOURCE_ROCKSDB := deploy/build/rocksdb.sh source
+PROFILE ?= release
+PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test fuzz test-deploy build deb test-package bench bench-dataplane layout jepsen lint rocksdb clean
+.PHONY: help demo test check test-deploy fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
+	jepsen-smoke lint rocksdb clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
 
-demo: ## three nodes, three servers, real nginx, real packets, a killed leader: shown and checked
+demo: ## three servers, three nodes, nginx behind a Service and a killed leader, with real packets (as root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
-	@$(MAKE) --no-print-directory build
-	@deploy/demo/demo.sh $(FAIRLEAD)
+	@$(BUILD) dev
+	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
-test: ## all tests; as root, those in network namespaces too
+test: ## all tests (as root); FILTER='test(dns)' selects some
 	@$(PREPARE) build run vm test
-	@$(MAKE) --no-print-directory rocksdb
+	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null
 	@deploy/build/python-client.sh > /dev/null
-	@deploy/build/test.sh
+	@deploy/build/test.sh all
 
-test-deploy: ## the Ansible collection on Debian hosts, under load (as root; SHORT=1: three hosts, some minutes; PROFILE=dev)
+check: lint ## format, linters and unit tests; needs no root
+	@$(STAGE) "unit tests" deploy/build/test.sh unit
+
+test-deploy: ## the Ansible collection on Debian hosts, under load (as root; SHORT=1: three hosts; PROFILE=dev: the tests' build)
 	@$(PREPARE) build run hosts
-	@$(MAKE) --no-print-directory rocksdb
-	cargo build --profile $(or $(PROFILE),release) --locked $(PROGRAM)
-	$(if $(SHORT),,@deploy/build/version.sh later $(or $(PROFILE),release) $(TARGET)/newer.bin)
-	@deploy/test/deploy.sh $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(or $(PROFILE),release))/fairlead $(if $(SHORT),,$(TARGET)/newer.bin)
+	@$(BUILD) $(PROFILE)
+	$(if $(SHORT),,@deploy/build/version.sh later $(PROFILE) $(TARGET)/newer.bin)
+	@deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
 
-fuzz: ## every parser of what comes from outside, fuzzed for SECONDS=60 each (server/tests/fuzz/README.md)
+fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build
-	@$(MAKE) --no-print-directory rocksdb
+	@deploy/build/rocksdb.sh
 	@deploy/build/fuzz.sh $(or $(SECONDS),60)
 
-build: ## target/release/fairlead
+build: ## the release binary, target/release/fairlead
 	@$(PREPARE) build
-	@$(MAKE) --no-print-directory rocksdb
-	cargo build --release --locked --package fairlead
+	@$(BUILD) release
 
-deb: ## the Debian package, below target/debian
-	@$(PREPARE) build deb
-	@$(MAKE) --no-print-directory build
+deb: build ## the Debian package, in target/debian
+	@$(PREPARE) deb
 	@deploy/build/deb.sh $(FAIRLEAD) $(TARGET)/debian
 
-test-package: ## units and the package: installed, upgraded, removed and purged on a Debian of its own (PROFILE=dev: sooner)
+tarball: build ## the release tarball, in target/dist
+	@$(PREPARE) deb
+	@deploy/build/tarball.sh $(FAIRLEAD) $(TARGET)/dist
+
+test-package: ## install, upgrade, remove and purge the package in a Debian container (as root; PROFILE=dev builds faster)
 	@$(PREPARE) build run units deb package
-	@$(MAKE) --no-print-directory rocksdb
 	@deploy/test/units.sh
-	cargo build --profile $(or $(PROFILE),release) --locked $(PROGRAM)
-	@deploy/test/package.sh $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(or $(PROFILE),release))/fairlead
+	$(SOURCE_ROCKSDB) cargo build --profile $(PROFILE) --locked --package fairlead
+	@deploy/test/package.sh $(PROGRAM)
 
 bench: ## writes, reads and watches beside etcd; many nodes; endpoint change to first packet
 	@$(PREPARE) build run bench
-	@$(MAKE) --no-print-directory rocksdb
-	cargo build --release --locked --package fairlead
-	cargo build --profile bench --locked --package fairlead --example load --example fan --example kube --example size
+	@$(BUILD) release
+	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead --example load --example fan --example kube --example size
 	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
 
 bench-dataplane: ## what a change costs by data plane, at 1,000 to 45,000 services (as root, some minutes)
 	@$(PREPARE) build run vm
-	@$(MAKE) --no-print-directory rocksdb
-	cargo build --release --locked --package fairlead
-	cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
+	@$(BUILD) release
+	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
 	@deploy/bench/dataplane.sh $(TARGET)/release/examples/dataplane $(FAIRLEAD)
 	@deploy/bench/ipvs.sh $(TARGET)/release/examples/ipvs
 
 layout: ## cli/layout.ld anew: the functions that an agent runs, which the linker puts side by side (as root)
 	@$(PREPARE) build run layout
-	@$(MAKE) --no-print-directory rocksdb
-	cargo build --profile bench --locked --package fairlead-agent --example dataplane
-	@deploy/build/layout.py $(TARGET)
+	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane
+	@$(SOURCE_ROCKSDB) deploy/build/layout.py $(TARGET)
 
-jepsen: ## everything broken, every promise checked (as root, some fourteen minutes and the builds; FULL=1: hours)
+jepsen: ## fault injection: the scenarios and mutants (as root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen
-	@$(MAKE) --no-print-directory rocksdb
-	@deploy/build/jepsen.sh $(or $(PROFILE),release) $(if $(FULL),full,short)
+	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
 
-lint: ## format, clippy, licences and bans, the Ansible collection
+jepsen-smoke: ## four fault scenarios from a fixed seed, with the tests' build (as root)
+	@$(PREPARE) build run jepsen
+	@deploy/build/jepsen.sh dev smoke
+
+lint: ## rustfmt, script linters, clippy, licences and ansible-lint
 	@$(PREPARE) build lint
-	@$(MAKE) --no-print-directory rocksdb
-	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --locked -- -D warnings
-	@deploy/build/deny.sh
-	@deploy/build/ansible-lint.sh
-
-rocksdb: ## librocksdb.a, once per machine (about 18 minutes on two cores)
 	@deploy/build/rocksdb.sh
+	@$(STAGE) rustfmt cargo fmt --all --check
+	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
+	@$(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings
+	@$(STAGE) cargo-deny deploy/build/deny.sh
+	@$(STAGE) ansible-lint deploy/build/ansible-lint.sh
 
-clean: ## what was built here; RocksDB's archive and the caches stay
+rocksdb: ## build RocksDB from source, once per machine, and make this clone's cargo link it
+	@$(PREPARE) build
+	@FAIRLEAD_ROCKSDB=source deploy/build/rocksdb.sh
+
+clean: ## remove build output; the cache, with RocksDB, stays
 	cargo clean

@@ -13,6 +13,5 @@ tags:
   - linux
   - kubernetes
 dependencies: {}
-repository: https://fairlead.io/
 build_ignore:
   - .ansible

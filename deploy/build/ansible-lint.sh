@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Packs the collection as a user gets it, and holds it to ansible-lint's strictest profile; nothing is skipped.
+# Packs the collection as a user gets it, and holds it to ansible-lint's strictest profile; .ansible-lint lists the one skipped rule.
 set -euo pipefail
 cd "$(dirname "$0")/../ansible"
 tools=$(../build/ansible.sh)

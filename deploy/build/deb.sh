@@ -7,6 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 program=$1 output=$2
 [ -x "$program" ] || { echo "deb.sh: there is no program $program: build it first (make build)" >&2; exit 1; }
+deploy/build/check-portable.sh "$program"
 version=${3:-$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)-1}
 architecture=$(dpkg --print-architecture)
 # Its time is that of the sources.

@@ -1,28 +1,33 @@
 #!/usr/bin/env bash
 # Builds the program, an earlier one, a build with broken behaviours, and the harness; runs every scenario, and looks for mutants.
-# Usage: jepsen.sh PROFILE short|full    PROFILE: release, or dev (what the tests use: sooner built, slower). SEED overrides
-# the seed, STORE the folder of the runs.
+# Usage: jepsen.sh PROFILE smoke|short|full    PROFILE: release, or dev (what the tests use: sooner built, slower). SEED overrides
+# the seed, STORE the folder of the runs. smoke: four scenarios from a fixed seed, always with the tests' build.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 profile=$1 form=$2
 target=${CARGO_TARGET_DIR:-target} store=${STORE:-store} seed=${SEED:-$(date +%s)}
 folder=$profile
 [ "$profile" != dev ] || folder=debug
+kubectl=$(deploy/build/kubectl.sh)/1.34/kubectl
+if [ "$form" = smoke ]; then
+  deploy/build/build.sh dev --bins
+  exec "$target/debug/fairlead-jepsen" run kill crash partition power --fairlead "$target/debug/fairlead" --kubectl "$kubectl" \
+    --seconds 16 --seed "${SEED:-1}" --store "$store"
+fi
 # The broken build first: its file is replaced by the sound one's.
-cargo build --locked --package fairlead --features mutants
+deploy/build/build.sh dev --features fairlead/mutants
 mkdir -p "$target/mutants"
 cp "$target/debug/fairlead" "$target/mutants/fairlead"
-cargo build --locked --profile "$profile" --workspace --bins
+deploy/build/build.sh "$profile" --package fairlead-jepsen --bins
 program=$target/$folder/fairlead harness=$target/$folder/fairlead-jepsen earlier=$target/$folder/earlier.bin
 deploy/build/version.sh earlier "$profile" "$earlier"
-kubectl=$(deploy/build/kubectl.sh)/1.37/kubectl
 # Points at which a server dies by itself are in builds with debug assertions only.
 crash() { "$harness" run crash --fairlead "$target/mutants/fairlead" --seconds "$1" --seed "$seed" --store "$store"; }
 if [ "$form" = full ]; then
   # Optimised, twice as many: about an hour on two cores. Only with debug assertions can a program simulate.
   checked=()
   for crate in proto server; do checked+=(--config "profile.bench.package.fairlead-$crate.debug-assertions=true"); done
-  SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
+  SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} deploy/build/rocksdb.sh source cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
   crash 300
   "$harness" run --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 300 --seed "$seed" --store "$store"
   "$harness" run all --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 1200 --seed "$seed" --store "$store"

@@ -9,18 +9,18 @@ set -euo pipefail
 packages=()
 for purpose in "$@"; do
   case $purpose in
-    build) packages+=(ca-certificates clang libclang-dev g++ make pkg-config) ;;
+    build) packages+=(ca-certificates clang libclang-dev g++ make pkg-config python3-venv) ;;
     run) packages+=(iproute2 iptables nftables) ;;
     units) packages+=(systemd) ;;
     deb) packages+=(binutils dpkg-dev python3-minimal) ;;
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils) ;;
     vm) packages+=(user-mode-linux kmod ipset ipvsadm gcc) ;;
     demo) packages+=(nginx curl bind9-dnsutils procps) ;;
-    test) packages+=(conntrack dbus-daemon curl bind9-dnsutils procps prometheus python3-pip python3-venv) ;;
-    kubectl) packages+=(python3-pip) ;;
+    test) packages+=(conntrack dbus-daemon curl bind9-dnsutils procps prometheus python3-venv) ;;
+    kubectl) packages+=(python3-venv) ;;
     jepsen) packages+=(faketime) ;;
-    lint) packages+=(python3-venv) ;;
-    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq) ;;
+    lint) packages+=(git python3-venv shellcheck) ;;
+    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf) ;;
     layout) packages+=(valgrind python3-minimal) ;;
     bench) packages+=(etcd-server curl procps) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Builds librocksdb.a once per machine (-O2, about 18 minutes on two cores) and points this clone's cargo at it.
+# Provides the RocksDB library, in a cache outside the clone, so that its C++ is not compiled for every profile and clone.
+# Usage: rocksdb.sh                      for development: points .cargo/config.toml (not committed) at conda-forge's build,
+#                                        or at the source build if that fails or FAIRLEAD_ROCKSDB=source
+#        rocksdb.sh source [COMMAND…]    builds librocksdb.a, then runs a command whose cargo links it statically
+#        rocksdb.sh print-dir            prints the directory of the source build
 #
-# RocksDB's C++ would otherwise be compiled again for every cargo profile and every clone. The archive is built by the
-# very crate that links it (librocksdb-sys, the version in Cargo.lock), so the two can't drift apart. The result goes to
-# a cache folder outside the clone; .cargo/config.toml (not committed) then tells every profile to link it.
-# Usage: rocksdb.sh [print-dir]
+# The archive is built by the very crate that links it (librocksdb-sys, the version in Cargo.lock), so the two can't drift
+# apart. Releases and benchmarks use it: conda-forge's library is a shared one and lacks hardware CRC32.
 set -euo pipefail
 top=$(cd "$(dirname "$0")/../.." && pwd)
 cache=${FAIRLEAD_CACHE:-$HOME/.cache/fairlead}
@@ -16,8 +18,22 @@ flags=""
 dir="$cache/rocksdb-$version-O2${flags:+-v2}"
 if [ "${1:-}" = print-dir ]; then echo "$dir"; exit 0; fi
 
-if [ ! -f "$dir/librocksdb.a" ]; then
-  echo "rocksdb.sh: building librocksdb.a $version once into $dir (about 18 minutes on 2 cores) ..." >&2
+# Cargo prints nothing while a build script runs, so count the object files every 30 seconds.
+report_progress() {
+  local pid=$1 target=$2 total compiled next=$((SECONDS + 30))
+  while kill -0 "$pid" 2> /dev/null; do
+    sleep 1
+    [ "$SECONDS" -ge "$next" ] || continue
+    next=$((SECONDS + 30))
+    total=$(cat "${CARGO_HOME:-$HOME/.cargo}"/registry/src/*/"librocksdb-sys-$version"/rocksdb_lib_sources.txt 2> /dev/null | sort -u | wc -l || true)
+    compiled=$(find "$target" -path '*/librocksdb-sys-*' -name '*.o' 2> /dev/null | wc -l || true)
+    echo "rocksdb.sh: compiled $compiled of about $total C++ files ($((SECONDS / 60)) min $((SECONDS % 60)) s)" >&2
+  done
+}
+
+build_from_source() {
+  [ ! -f "$dir/librocksdb.a" ] || return 0
+  echo "rocksdb.sh: building librocksdb.a $version once into $dir (20 to 30 minutes on two cores) ..." >&2
   mkdir -p "$cache"
   work=$(mktemp -d "$cache/build.XXXXXX")
   trap 'rm -rf "$work"' EXIT
@@ -40,16 +56,60 @@ opt-level = 2
 opt-level = 0
 TOML
   cp "$top/Cargo.lock" "$work/Cargo.lock" 2>/dev/null || true
-  ( cd "$work" && env -u ROCKSDB_LIB_DIR -u CARGO_TARGET_DIR RUSTFLAGS="$flags" cargo build --release --target-dir "$work/target" >&2 )
+  ( cd "$work" && exec env -u ROCKSDB_LIB_DIR -u CARGO_TARGET_DIR RUSTFLAGS="$flags" cargo build --quiet --release --target-dir "$work/target" >&2 ) &
+  build=$!
+  trap 'kill "$build" 2> /dev/null || true; rm -rf "$work"' EXIT
+  report_progress "$build" "$work/target"
+  wait "$build"
+  trap 'rm -rf "$work"' EXIT
   built=$(find "$work/target/release/build" -name librocksdb.a | head -n 1)
   [ -n "$built" ] || { echo "rocksdb.sh: cargo built no librocksdb.a" >&2; exit 1; }
   mkdir -p "$dir"
   cp "$built" "$dir/librocksdb.a.partial"
   mv "$dir/librocksdb.a.partial" "$dir/librocksdb.a"
-fi
+  rm -rf "$work"
+}
 
-mkdir -p "$top/.cargo"
-config="[env]
+# Prints the directory of conda-forge's library, or fails with the reason.
+prebuilt() {
+  local prefix
+  if [ -n "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]; then
+    echo "rocksdb.sh: RUSTFLAGS is set, so cargo would ignore the flag that locates a shared library; unset it" >&2
+    return 1
+  fi
+  prefix=$("$top/deploy/build/conda.sh" "rocksdb-${version##*+}") || return 1
+  echo "$prefix/lib"
+}
+
+case ${1:-} in
+  source)
+    shift
+    build_from_source
+    # Variables override .cargo/config.toml: an empty RUSTFLAGS drops the prebuilt library's search path.
+    [ $# = 0 ] || exec env ROCKSDB_LIB_DIR="$dir" ROCKSDB_STATIC=1 RUSTFLAGS="${RUSTFLAGS:-}" "$@"
+    exit 0
+    ;;
+  "") ;;
+  *) echo "usage: rocksdb.sh [source [COMMAND…] | print-dir]" >&2; exit 2 ;;
+esac
+
+lib=""
+case ${FAIRLEAD_ROCKSDB:-prebuilt} in
+  prebuilt) lib=$(prebuilt) || echo "rocksdb.sh: no prebuilt RocksDB (see above): using the source build. FAIRLEAD_ROCKSDB=source skips this attempt." >&2 ;;
+  source) ;;
+  *) echo "rocksdb.sh: FAIRLEAD_ROCKSDB=$FAIRLEAD_ROCKSDB: choose prebuilt or source" >&2; exit 2 ;;
+esac
+if [ -n "$lib" ]; then
+  config="[env]
+ROCKSDB_LIB_DIR = \"$lib\"
+
+[target.'cfg(target_os = \"linux\")']
+rustflags = [\"-Clink-arg=-Wl,-rpath,$lib\"]"
+else
+  build_from_source
+  config="[env]
 ROCKSDB_LIB_DIR = \"$dir\"
 ROCKSDB_STATIC = \"1\""
+fi
+mkdir -p "$top/.cargo"
 if [ "$(cat "$top/.cargo/config.toml" 2>/dev/null)" != "$config" ]; then printf '%s\n' "$config" > "$top/.cargo/config.toml"; fi

@@ -1,14 +1,25 @@
 #!/usr/bin/env bash
-# Runs every test of the workspace. The last line counts them, whichever runner is there.
+# Runs the workspace's tests with cargo-nextest, or with `cargo test` where that can't be had. The last line counts them.
+# Usage: test.sh [all|unit] [ARGUMENT…]    unit: those of `make check`, which need no root. FILTER: a nextest filterset.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-if cargo nextest --version > /dev/null 2>&1; then
-  exec cargo nextest run --workspace --locked "$@"
+export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+# Not tests: other tests start these two as subprocesses.
+targets=() skip=(--skip serves_a_disk_when_told_to --skip mounts_and_waits) profile=default
+case ${1:-} in
+  all) shift ;;
+  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests::) profile=unit ;;
+esac
+if prefix=$(deploy/build/conda.sh cargo-nextest); then PATH=$prefix/bin:$PATH; fi
+if command -v cargo-nextest > /dev/null; then
+  exec cargo-nextest nextest run --workspace --locked --profile "$profile" "${targets[@]}" ${FILTER:+-E "$FILTER"} "$@"
 fi
+[ -z "${FILTER:-}" ] || { echo "test.sh: FILTER needs cargo-nextest: install it" >&2; exit 1; }
+echo "test.sh: cargo-nextest is not available: using cargo test" >&2
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 status=0
-cargo test --workspace --locked --no-fail-fast "$@" 2>&1 | tee "$log" || status=$?
+cargo test --workspace --locked --no-fail-fast "${targets[@]}" "$@" -- "${skip[@]}" 2>&1 | tee "$log" || status=$?
 awk '/^test result:/ {for (i = 1; i < NF; i++) {if ($(i + 1) == "passed;") p += $i; if ($(i + 1) == "failed;") f += $i}}
   END {printf "Summary: %d tests run: %d passed, %d failed\n", p + f, p, f}' "$log"
 exit "$status"

@@ -38,7 +38,9 @@ done
 echo "version.sh: building $as" >&2
 # Optimised as this tree is: so dependencies are built once.
 awk '/^\[/ { is = /^\[profile/ } is' Cargo.toml > "$copy/profiles.toml"
-CARGO_TARGET_DIR=$target cargo build --config "$copy/profiles.toml" --profile "$profile" --locked --package fairlead --manifest-path "$copy/Cargo.toml"
+link=()
+[ "$profile" = dev ] || link=(deploy/build/rocksdb.sh source)
+CARGO_TARGET_DIR=$target "${link[@]}" cargo build --config "$copy/profiles.toml" --profile "$profile" --locked --package fairlead --manifest-path "$copy/Cargo.toml"
 mkdir -p "$(dirname "$file")"
 cp "$folder/fairlead" "$file"
 [ "$which" = later ] || echo "$before" > "$file.is"

@@ -15,7 +15,7 @@ case $mode in iptables | nftables | ipvs) ;; *) echo "demo.sh: MODE=$mode: choos
 client=${CLIENT:-fairlead}
 case $client in
   fairlead) kubectl="" ;;
-  kubectl) kubectl=${KUBECTL:-$(../build/kubectl.sh)/1.37/kubectl} ;;
+  kubectl) kubectl=${KUBECTL:-$(../build/kubectl.sh)/1.34/kubectl} ;;
   *) echo "demo.sh: CLIENT=$client: choose fairlead or kubectl" >&2; exit 2 ;;
 esac
 if [ "$mode" = ipvs ] && [ -z "${IN_GUEST:-}" ] && [ ! -e /proc/net/ip_vs ] && ! modprobe ip_vs 2> /dev/null; then

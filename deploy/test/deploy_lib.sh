@@ -88,6 +88,17 @@ program() {
   [ -x "$file" ] && [ "$("$file" --version)" = "$(on "$speaker" fairlead --version)" ] || file=$run/fairlead
   echo "$file"
 }
+# prebuilt_rocksdb NAME…: a development build loads RocksDB from this machine's cache, so the hosts get a copy
+prebuilt_rocksdb() {
+  local library libraries one
+  library=$(ldd "$fairlead" | awk '/librocksdb/ {print $3}')
+  [ -n "$library" ] || return 0
+  libraries=$(ldd "$fairlead" | awk -v dir="${library%/*}/" 'index($3, dir) == 1 {print $1}')
+  for one in "$@"; do
+    tar -ch -C "${library%/*}" $libraries | on "$one" 'mkdir -p /opt/rocksdb && tar -x -C /opt/rocksdb'
+  done
+  for one in "$run/fairlead" ${newer:+"$run/fairlead-newer"}; do patchelf --add-rpath /opt/rocksdb "$one"; done
+}
 # How much the last play changed, on all hosts.
 changed() { sed -n 's/^flh.* changed=\([0-9]*\) .*/\1/p' "$last_play" | paste -sd+ | bc; }
 

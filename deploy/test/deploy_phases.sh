@@ -12,6 +12,7 @@ phase_up() {
   # Small enough to be copied often; symbols help nobody here.
   strip -o "$run/fairlead" "$fairlead"
   [ -z "$newer" ] || strip -o "$run/fairlead-newer" "$newer"
+  prebuilt_rocksdb $all
   inventory "$three" "$three"
   workload $all
   for one in $all; do picture "$one" > "$run/before-$one"; done

@@ -1,0 +1,14 @@
+#!/usr/bin/env bash
+# Builds the fairlead binary.
+# Usage: build.sh dev|release [CARGO-ARGUMENT…]
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+profile=${1:?usage: build.sh dev|release [CARGO-ARGUMENT…]}
+shift
+if [ "$profile" != dev ]; then
+  exec deploy/build/rocksdb.sh source cargo build --profile "$profile" --locked --package fairlead --bin fairlead "$@"
+fi
+deploy/build/rocksdb.sh
+# Cargo enables the features of dev-dependencies only when a test is selected. Selecting the smallest one gives every
+# crate the features that it has under `cargo test`, so the demo, the tests and Jepsen share one build.
+exec cargo build --locked --workspace --bin fairlead --test tidy "$@"
