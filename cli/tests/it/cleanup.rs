@@ -2,7 +2,7 @@
 //! Both as a user who isn't root, with the capabilities of the unit (deploy/systemd). Real kernel, in a network namespace.
 //! Needs root, iproute2, iptables, nftables and setpriv (util-linux); without them it fails, it never skips.
 
-use crate::common::{FAIRLEAD, Process, eventually, free_port, run, service, text};
+use crate::common::{FAIRLEAD, Process, eventually, free_port, install_for_other_users, run, service, text};
 use nix::sys::signal::Signal;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -28,11 +28,7 @@ impl Host {
         let netns = format!("flcl{name}{}", std::process::id());
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
-        // Where it was built need not be open to everybody.
-        let program = dir.path().join("fairlead");
-        if std::fs::hard_link(FAIRLEAD, &program).is_err() {
-            std::fs::copy(FAIRLEAD, &program).unwrap();
-        }
+        let program = install_for_other_users(dir.path());
         let state = dir.path().join("state");
         std::fs::create_dir(&state).unwrap();
         std::os::unix::fs::chown(&state, USER.parse().ok(), USER.parse().ok()).unwrap();
@@ -101,6 +97,7 @@ impl Host {
         for set in ["--inh-caps", "--ambient-caps", "--bounding-set"] {
             command.args([set, CAPABILITIES]);
         }
+        command.env("LD_LIBRARY_PATH", self.dir.path());
         command.arg(&self.program).args(["--insecure", "--server", &self.server, "agent", "--mode", mode]);
         command.args(["--node-name", "node1", "--node-ip", "192.0.2.77"]);
         command.arg("--state-dir").arg(self.dir.path().join("state")).args(more);

@@ -10,6 +10,22 @@ pub use fairlead_testkit::free_port;
 /// The binary under test.
 pub const FAIRLEAD: &str = env!("CARGO_BIN_EXE_fairlead");
 
+/// Puts the binary, and the prebuilt libraries that it loads, into `dir` for a user who cannot read the build directory or
+/// the cache. Returns the binary's path; run it with `LD_LIBRARY_PATH` set to `dir`.
+pub fn install_for_other_users(dir: &Path) -> PathBuf {
+    let listed = text(&Command::new("ldd").arg(FAIRLEAD).output().unwrap().stdout);
+    let libraries: Vec<&Path> = listed.lines().filter_map(|line| line.split(' ').nth(2)).map(Path::new).collect();
+    let prebuilt =
+        libraries.iter().find(|path| path.to_string_lossy().contains("librocksdb")).map(|path| path.parent());
+    for file in libraries.iter().filter(|path| Some(path.parent()) == prebuilt).chain([&Path::new(FAIRLEAD)]) {
+        let (source, copy) = (file.canonicalize().unwrap(), dir.join(file.file_name().unwrap()));
+        if std::fs::hard_link(&source, &copy).is_err() {
+            std::fs::copy(&source, &copy).unwrap();
+        }
+    }
+    dir.join("fairlead")
+}
+
 /// A process that ends with the test.
 pub struct Process {
     child: Child,

@@ -1,7 +1,7 @@
 //! A new user's first commands, with default flags. Each test has a network namespace and a home directory of its own, and
 //! needs root.
 
-use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, text, write};
+use crate::common::{Cluster, FAIRLEAD, Process, eventually, install_for_other_users, run, text, write};
 use fairlead_testkit::net::sh;
 use nix::sys::signal::Signal;
 use std::os::unix::process::CommandExt as _;
@@ -124,8 +124,8 @@ fn commands_use_a_running_dev_only_when_nothing_else_is_configured() {
 #[test]
 fn a_user_finds_the_dev_of_root_and_of_no_other_user() {
     let shell = Shell::new();
-    // Other users may be unable to read the build directory and the cache, so they get copies.
-    shell.ok(&format!("cp {FAIRLEAD} $(ldd {FAIRLEAD} | awk '/conda/ {{print $3}}') . && chmod -R a+rwX ."));
+    install_for_other_users(shell.home.path());
+    shell.ok("chmod a+rwx .");
     let as_user = |uid: u32, script: &str| {
         let mut command = shell.command(script);
         command.uid(uid).gid(uid).env("LD_LIBRARY_PATH", shell.home.path());
