@@ -23,12 +23,12 @@ demo: ## three servers, three nodes, nginx behind a Service and a killed leader,
 	@$(BUILD) dev
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
-test: ## all tests (as root); FILTER='test(dns)' selects some
+test: ## all tests (as root); FILTER='test(dns)' selects some; SKIP_UNIT=1 leaves out those of `make check`
 	@$(PREPARE) build run vm test
 	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null
 	@deploy/build/python-client.sh > /dev/null
-	@deploy/build/test.sh all
+	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
 check: lint ## format, linters and unit tests; needs no root
 	@$(STAGE) "unit tests" deploy/build/test.sh unit

@@ -1,18 +1,24 @@
 #!/usr/bin/env bash
 # Runs the workspace's tests with cargo-nextest, or with `cargo test` where that can't be had. The last line counts them.
-# Usage: test.sh [all|unit] [ARGUMENT…]    unit: those of `make check`, which need no root. FILTER: a nextest filterset.
+# Usage: test.sh [all|unit|integration] [ARGUMENT…]    unit: those of `make check`; integration: all others.
+# FILTER, a nextest filterset, narrows the selection.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+# The unit tests of Jepsen's disk mount a file system, which needs root.
+unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^disk::tests::/)'
 # Not tests: other tests start these two as subprocesses.
-targets=() skip=(--skip serves_a_disk_when_told_to --skip mounts_and_waits) profile=default
+targets=() skip=(--skip serves_a_disk_when_told_to --skip mounts_and_waits) tier="all()"
 case ${1:-} in
   all) shift ;;
-  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests::) profile=unit ;;
+  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests::) tier=$unit ;;
+  integration) shift; tier="not ($unit)" ;;
 esac
+# Integration tests spend about half of their time waiting, so more of them run at once than there are CPUs.
+export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 if prefix=$(deploy/build/conda.sh cargo-nextest); then PATH=$prefix/bin:$PATH; fi
 if command -v cargo-nextest > /dev/null; then
-  exec cargo-nextest nextest run --workspace --locked --profile "$profile" "${targets[@]}" ${FILTER:+-E "$FILTER"} "$@"
+  exec cargo-nextest nextest run --workspace --locked "${targets[@]}" -E "($tier) and (${FILTER:-all()})" "$@"
 fi
 [ -z "${FILTER:-}" ] || { echo "test.sh: FILTER needs cargo-nextest: install it" >&2; exit 1; }
 echo "test.sh: cargo-nextest is not available: using cargo test" >&2
