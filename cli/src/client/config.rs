@@ -197,7 +197,7 @@ pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target,
     };
     if !insecure && held.is_none() {
         return Err(Failure::local(format!(
-            "nothing says whom to trust at {}: give a client configuration with the cluster's CA and a certificate (--config FILE or FAIRLEAD_CONFIG; a first server writes one to admin.yaml in its data directory), or say --insecure to speak plaintext",
+            "nothing says whom to trust at {}: give a client configuration with the cluster's CA and a certificate (--config FILE or FAIRLEAD_CONFIG; a first server writes one to admin.yaml in its data directory), or say --insecure to speak plaintext. To try Fairlead without a cluster, start `fairlead dev` first",
             servers.join(",")
         )));
     }

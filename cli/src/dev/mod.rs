@@ -17,7 +17,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::Mode;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
-use fairlead_proto::v1::{ApplyRequest, Input, WaitProgrammedRequest, WriteOptions, input};
+use fairlead_proto::v1::{ApplyRequest, DeleteRequest, Input, WaitProgrammedRequest, WriteOptions, input};
 use fairlead_server::dns::StalePolicy;
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::upkeep::space::Limits;
@@ -103,6 +103,10 @@ struct Plane {
 /// Runs until a signal.
 pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
     if let Some(DevCommand::Exec(command)) = &args.command {
+        anyhow::ensure!(
+            (global.config.is_none() || global.config_from_env) && global.namespace.is_none(),
+            "`dev exec` takes neither --config nor --namespace: it uses the first `fairlead dev` that root started"
+        );
         return exec::run(command);
     }
     let begun = Instant::now();
@@ -285,7 +289,12 @@ async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
         for manifest in seeds(plane) {
             let input = Input { form: Some(input::Form::ManifestJson(manifest.to_string())) };
             let request = ApplyRequest { input: Some(input), options: Some(WriteOptions::default()) };
-            let answer = retry(|| objects.clone().apply_once(request.clone())).await?;
+            let mut answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            // An earlier run may have left the pod with another port, which is immutable.
+            if manifest["kind"] == "Pod" && answer.is_err() && delete_echo_pod(&mut objects).await.is_ok() {
+                answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            }
+            let answer = answer?;
             revision = answer.revision;
             if let Some(service) = answer.object.as_ref().and_then(|object| object.as_service()) {
                 vip = service.spec.as_ref().map(|spec| spec.cluster_ip.clone());
@@ -304,6 +313,12 @@ async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     anyhow::bail!("the seeded service was not programmed within 10 s: see `fairlead status`")
+}
+
+async fn delete_echo_pod(objects: &mut ObjectsClient<tonic::transport::Channel>) -> Result<(), tonic::Status> {
+    let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Pod, "default", "echo").to_wire();
+    let request = DeleteRequest { key: Some(key), grace_period_seconds: Some(0), ..DeleteRequest::default() };
+    objects.delete(request).await.map(drop)
 }
 
 async fn endpoint_is_ready(objects: &mut ObjectsClient<tonic::transport::Channel>) -> anyhow::Result<bool> {

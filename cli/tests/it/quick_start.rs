@@ -94,6 +94,7 @@ fn the_readme_walk_through_reaches_the_readers_process_by_address_and_by_name() 
     assert!(shell.ok("fairlead dev exec curl -sf http://echo/").starts_with("echo: GET /"));
     assert_eq!(shell.ok("fairlead dev exec dig +short +tcp +search web"), "10.96.0.80\n");
     assert_eq!(run(&mut shell.command("fairlead dev exec sh -c 'exit 7'"), "").status.code(), Some(7));
+    assert!(shell.error("fairlead --config other.yaml dev exec true").contains("neither --config"));
     assert!(shell.error("fairlead dev exec no-such-program").contains("cannot run no-such-program"));
     assert_eq!(std::fs::read("/etc/resolv.conf").unwrap(), resolver, "the host's resolver is not changed");
 }
@@ -119,6 +120,15 @@ fn commands_use_a_running_dev_only_when_nothing_else_is_configured() {
 
     dev.0.kill_9();
     assert!(shell.error("fairlead get svc").contains("--insecure"), "an instance that was killed is forgotten");
+}
+
+#[test]
+fn dev_starts_again_on_its_data_in_any_mode() {
+    let shell = Shell::new();
+    for line in ["fairlead dev --mode dry-run", "fairlead dev --mode dry-run", "fairlead dev"] {
+        let _dev = shell.start_dev(line);
+        assert!(shell.ok("fairlead get pods").contains("echo"), "{line}");
+    }
 }
 
 #[test]
