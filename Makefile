@@ -26,7 +26,7 @@ demo: ## three servers, three nodes, nginx behind a Service and a killed leader,
 test: ## all tests (as root); FILTER='test(dns)' selects some; SKIP_UNIT=1 leaves out those of `make check`
 	@$(PREPARE) build run vm test
 	@deploy/build/rocksdb.sh
-	@deploy/build/kubectl.sh > /dev/null
+	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
 	@deploy/build/python-client.sh > /dev/null
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 

@@ -38,6 +38,8 @@ done
 echo "version.sh: building $as" >&2
 # Optimised as this tree is: so dependencies are built once.
 awk '/^\[/ { is = /^\[profile/ } is' Cargo.toml > "$copy/profiles.toml"
+awk '/^\[/ { is = /^\[profile/ } !is' "$copy/Cargo.toml" > "$copy/Cargo.toml.new"
+mv "$copy/Cargo.toml.new" "$copy/Cargo.toml"
 link=()
 [ "$profile" = dev ] || link=(deploy/build/rocksdb.sh source)
 CARGO_TARGET_DIR=$target "${link[@]}" cargo build --config "$copy/profiles.toml" --profile "$profile" --locked --package fairlead --manifest-path "$copy/Cargo.toml"

@@ -25,7 +25,7 @@ pub const ROWS: [(&str, &str); 34] = [
     ("get -w", "`get -w`; watches, informers whose store equals a list"),
     ("streaming list", "lists as watches (`sendInitialEvents`)"),
     ("resume", "watches that go on where they were after a server's restart"),
-    ("relist", "lists anew when the revision was forgotten"),
+    ("relist", "lists again after the revision was compacted"),
     ("slices", "`get endpointslices`; followed as kube-proxy does"),
     ("events", "`get events`, `events`; events told by clients"),
     ("leases", "`get leases`"),
