@@ -25,7 +25,7 @@ fn table(title: &str, metrics: &[Metric]) -> String {
 #[test]
 fn the_list_for_people_is_the_one_of_the_code() {
     let wanted = format!(
-        "# Metrics\n\nNames are fixed: one is renamed or dropped only with a word in CHANGELOG.md. Times are in seconds, sizes in bytes.\n\n{}\n{}",
+        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n\n{}\n{}",
         table("Server (`--listen-metrics`, with a client certificate)", SERVER),
         table("Agent (`--listen-metrics`)", AGENT)
     );
