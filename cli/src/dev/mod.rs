@@ -64,6 +64,9 @@ pub struct DevArgs {
     /// gRPC
     #[arg(long, default_value = "127.0.0.1:7400", env = "FAIRLEAD_LISTEN_GRPC")]
     listen_grpc: SocketAddr,
+    /// Raft peer address; keep it the same for one data directory [default: 127.0.0.1, on the port after gRPC's]
+    #[arg(long)]
+    listen_peer: Option<SocketAddr>,
     /// Kubernetes' API, /livez and /readyz, without TLS
     #[arg(long, default_value = "127.0.0.1:7443", env = "FAIRLEAD_LISTEN_HTTPS")]
     listen_https: SocketAddr,
@@ -234,9 +237,9 @@ async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
 }
 
 fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_server::Config> {
-    // The peer face of a single member: a free port of loopback, the same at every start so that the cluster's
-    // founding list stays what it was.
-    let peer = SocketAddr::from(([127, 0, 0, 1], args.listen_grpc.port().checked_add(1).unwrap_or(7401)));
+    // The peer address is stored in the member list, so it cannot be an ephemeral port.
+    let next_port = SocketAddr::from(([127, 0, 0, 1], args.listen_grpc.port().checked_add(1).unwrap_or(7401)));
+    let peer = args.listen_peer.unwrap_or(next_port);
     Ok(fairlead_server::Config {
         // Its network is nobody else's.
         external_ip_cidrs: vec!["0.0.0.0/0".parse()?, "::/0".parse()?],

@@ -21,7 +21,7 @@ fn start(dir: &Path, more: &[&str]) -> (Process, String) {
     assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
     let mut command = Command::new(FAIRLEAD);
     command.arg("dev").arg("--data-dir").arg(dir.join("data")).args(more);
-    for face in ["grpc", "https", "dns", "metrics"] {
+    for face in ["grpc", "peer", "https", "dns", "metrics"] {
         command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
     }
     let dev = Process::start(&mut command, dir.join("log"));

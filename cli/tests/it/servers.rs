@@ -266,9 +266,8 @@ fn an_address_is_taken_once_and_freed_at_once() {
 fn dev_is_ready_and_its_client_configuration_works() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(crate::common::FAIRLEAD);
-    // The peer face takes the port after gRPC's.
     command.args(["dev", "--mode", "dry-run", "--data-dir"]).arg(dir.path());
-    for face in ["grpc", "https", "dns", "metrics"] {
+    for face in ["grpc", "peer", "https", "dns", "metrics"] {
         command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", crate::common::free_port()));
     }
     let process = Process::start(&mut command, dir.path().join("log"));

@@ -25,7 +25,7 @@ impl Dev {
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(FAIRLEAD);
         command.args(["dev", "--mode", mode, "--data-dir"]).arg(dir.path());
-        for face in ["grpc", "https", "dns", "metrics"] {
+        for face in ["grpc", "peer", "https", "dns", "metrics"] {
             command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
         }
         let process = Process::start(&mut command, dir.path().join("log"));
