@@ -13,7 +13,7 @@ PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check test-deploy fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
-	jepsen-smoke lint rocksdb clean
+	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
@@ -91,9 +91,15 @@ jepsen-smoke: ## four fault scenarios from a fixed seed, with the tests' build (
 lint: ## rustfmt, script linters, clippy, licences and ansible-lint
 	@$(PREPARE) build lint
 	@deploy/build/rocksdb.sh
+	@$(MAKE) --no-print-directory --jobs=2 --output-sync lint-rust lint-other
+
+# Clippy checks one crate after another, which leaves a CPU for the other linters.
+lint-rust:
+	@MAKEFLAGS= $(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings
+
+lint-other:
 	@$(STAGE) rustfmt cargo fmt --all --check
 	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
-	@$(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings
 	@$(STAGE) cargo-deny deploy/build/deny.sh
 	@$(STAGE) ansible-lint deploy/build/ansible-lint.sh
 
