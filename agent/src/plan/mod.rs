@@ -9,6 +9,7 @@ pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
 pub mod plane;
+pub mod published;
 pub mod ramp;
 pub mod release;
 pub mod service;

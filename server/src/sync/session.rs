@@ -379,6 +379,7 @@ impl Session {
                 let at = (self.shared.consensus.local().state.revision(), rfc3339(now_ms()));
                 self.shared.drifts.note(&self.node, &report, at);
             }
+            agent_message::Kind::Host(_) => {}
             agent_message::Kind::Workloads(report) => {
                 self.shared.board.update(&self.node, |word| word.take_workloads(report));
             }
