@@ -13,6 +13,7 @@ pub mod dataplane;
 pub mod drift;
 mod former;
 pub mod health;
+pub mod host;
 pub mod inspect;
 pub mod kernel;
 pub mod metrics;

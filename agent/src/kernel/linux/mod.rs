@@ -1,8 +1,10 @@
 //! The kernel of the host, or of a network namespace: the programs that read and change it.
 
 mod conntrack;
+mod dump;
 mod iptables;
 mod ipvs;
+mod network;
 mod nftables;
 mod program;
 mod save;
@@ -11,5 +13,6 @@ mod wire;
 pub use conntrack::{Asked, answering};
 pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Finding, Ipvs, preflight};
+pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};
 pub use nftables::Nftables;
 pub use program::{in_namespace, is_switched_on};

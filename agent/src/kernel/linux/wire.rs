@@ -3,9 +3,11 @@
 //!
 //! INVARIANT: reading is total: a message or attribute that claims more bytes than there are is the end of the list.
 
+use crate::kernel::linux::dump;
 use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use std::io;
+use std::net::IpAddr;
 
 /// Message type of an acknowledgement or a refusal.
 pub(super) const ERROR: u16 = 2;
@@ -28,8 +30,9 @@ const HEADER: usize = 16;
 /// Bytes and requests sent at once: the answers to all of them must fit into the socket's buffer.
 const SEND: (usize, usize) = (48 * 1024, 1024);
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// Most that the kernel puts into one answer of a dump, and some.
-const DUMP_BYTES: usize = 64 * 1024;
+
+/// Type and body of a message.
+type Message = (u16, Vec<u8>);
 
 /// A request.
 #[derive(Clone, Debug)]
@@ -56,8 +59,9 @@ impl Wire {
         socket.connect(&SocketAddr::new(0, 0))?;
         // An error would otherwise come with all of what was sent.
         socket.set_cap_ack(true)?;
-        setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)?;
+        // Only batches of changes need large buffers, and they need the same capability as these options.
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES);
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES);
         Ok(Self { socket, sequence: 0 })
     }
 
@@ -92,34 +96,22 @@ impl Wire {
 
     /// Sends one request and gives the answers that come before its acknowledgement.
     pub(super) fn ask(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
-        let mut bytes = Vec::new();
-        self.write(&mut bytes, (request.kind, request.flags | ACK), &request.body);
-        self.send(&bytes)?;
-        self.collect()
+        Ok(self.exchange((request.kind, request.flags | ACK), &request.body)?.0)
     }
 
-    /// Everything that a listing gives.
+    /// Returns every message of a dump. An interrupted dump is repeated.
     pub(super) fn dump(&mut self, (kind, body): (u16, &[u8])) -> io::Result<Vec<(u16, Vec<u8>)>> {
-        let mut bytes = Vec::new();
-        self.write(&mut bytes, (kind, DUMP), body);
-        self.send(&bytes)?;
-        self.collect()
+        dump::retry(|| self.exchange((kind, DUMP), body))
     }
 
-    fn collect(&self) -> io::Result<Vec<(u16, Vec<u8>)>> {
+    /// Returns the messages of the response, and whether it was interrupted.
+    fn exchange(&mut self, header: (u16, u16), body: &[u8]) -> io::Result<(Vec<Message>, bool)> {
+        let mut bytes = Vec::new();
+        self.write(&mut bytes, header, body);
+        self.send(&bytes)?;
         let mut found = Vec::new();
-        let mut bytes = Vec::with_capacity(DUMP_BYTES);
-        loop {
-            bytes.clear();
-            self.socket.recv(&mut bytes, 0)?;
-            for (kind, _, body) in messages(&bytes) {
-                match kind {
-                    DONE => return failure(body).map(|()| found),
-                    ERROR => return failure(body).map(|()| found),
-                    _ => found.push((kind, body.to_vec())),
-                }
-            }
-        }
+        let interrupted = dump::receive(&self.socket, |kind, body| found.push((kind, body.to_vec())))?;
+        Ok((found, interrupted))
     }
 
     fn write(&mut self, out: &mut Vec<u8>, (kind, flags): (u16, u16), body: &[u8]) {
@@ -189,16 +181,20 @@ pub(super) fn nest(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)
     out[start..start + 2].copy_from_slice(&length.to_ne_bytes());
 }
 
-/// Messages in a datagram: type, sequence number, and what follows the header.
-pub(super) fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+/// Header and body of each message in a datagram.
+pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER], &[u8])> {
     std::iter::from_fn(move || {
-        let length = number(bytes.get(..4)?) as usize;
-        let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-        let sequence = number(bytes.get(8..12)?);
+        let header = bytes.first_chunk::<HEADER>()?;
+        let length = number(header) as usize;
         let body = bytes.get(HEADER..length)?;
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, sequence, body))
+        Some((header, body))
     })
+}
+
+/// Messages in a datagram: type, sequence number, and what follows the header.
+pub(super) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[8..]), body))
 }
 
 /// Attributes: type without flags, and value.
@@ -220,6 +216,19 @@ pub(super) fn within(bytes: &[u8], kind: u16) -> &[u8] {
 /// A number in this machine's order; 0 if there are too few bytes.
 pub(super) fn number(bytes: &[u8]) -> u32 {
     bytes.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
+}
+
+/// The bytes of an address.
+pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
+    match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+/// An IPv4 or IPv6 address, by the number of bytes.
+pub(super) fn address(bytes: &[u8]) -> Option<IpAddr> {
+    <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
 /// A text without the zero that ends it.

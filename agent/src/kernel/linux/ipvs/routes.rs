@@ -1,6 +1,6 @@
 //! Our device and the local routes by it, over rtnetlink (linux/rtnetlink.h).
 
-use crate::kernel::linux::wire::{CREATE, Request, Wire, attribute, nest, number, text, within};
+use crate::kernel::linux::wire::{CREATE, Request, Wire, address, attribute, nest, number, octets, text, within};
 use crate::plan::Family;
 use crate::plan::ipvs::{DEVICE, Op};
 use ipnet::IpNet;
@@ -119,22 +119,6 @@ fn read(body: &[u8], device: u32) -> Option<(IpNet, Option<IpAddr>)> {
 fn af(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 2 } else { 10 }
 }
-
-fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    }
-}
-
-fn address(bytes: &[u8]) -> Option<IpAddr> {
-    Some(match bytes.len() {
-        4 => IpAddr::from(<[u8; 4]>::try_from(bytes).ok()?),
-        16 => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?),
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,0 +1,224 @@
+//! A snapshot of the host's interfaces, addresses and routes, and queries on it. Pure.
+
+use crate::plan::Family;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Name prefixes of the bridges that container engines and libvirt create. The host is the gateway of such a network.
+const CONTAINER_BRIDGES: [&str; 5] = ["docker", "br-", "podman", "cni-podman", "virbr"];
+
+/// The host's network configuration.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Network {
+    /// Interfaces by index.
+    pub interfaces: BTreeMap<u32, Interface>,
+    /// Addresses that other hosts can use: not loopback or link-local.
+    pub addresses: Vec<Address>,
+    /// Routes of all tables, except the kernel's local and broadcast routes and those of IPVS mode.
+    pub routes: Vec<Route>,
+    /// DNS servers that the host uses.
+    pub resolvers: Vec<IpAddr>,
+}
+
+/// A network interface.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Interface {
+    /// Its name.
+    pub name: String,
+    /// It is a bridge.
+    pub is_bridge: bool,
+    /// Set if it is a port of a bridge.
+    pub port: Option<BridgePort>,
+}
+
+/// An interface's role in a bridge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BridgePort {
+    /// Index of the bridge.
+    pub bridge: u32,
+    /// The bridge may send a frame back out of the port that it came from.
+    pub hairpin: bool,
+    /// ID of the network namespace that holds the other end of a veth pair.
+    pub peer_namespace: Option<u32>,
+}
+
+/// An address of an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Address {
+    /// The address with its prefix length.
+    pub net: IpNet,
+    /// Index of the interface.
+    pub interface: u32,
+    /// False for IPv6 privacy addresses, and until duplicate address detection has succeeded.
+    pub is_stable: bool,
+}
+
+/// A route.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    /// Destination network.
+    pub destination: IpNet,
+    /// False for blackhole, unreachable, prohibit and throw routes.
+    pub delivers: bool,
+    /// It is in the main table.
+    pub is_main: bool,
+    /// Fairlead added it.
+    pub is_ours: bool,
+    /// Next hops.
+    pub gateways: Vec<IpAddr>,
+    /// Index of the outgoing interface; 0 if there is none.
+    pub interface: u32,
+    /// Preferred source address.
+    pub source: Option<IpAddr>,
+    /// The lower metric wins among routes to the same destination.
+    pub metric: u32,
+}
+
+impl Interface {
+    /// True for a bridge that a container engine created, judged by its name.
+    #[must_use]
+    pub fn is_container_bridge(&self) -> bool {
+        self.is_bridge && CONTAINER_BRIDGES.iter().any(|prefix| self.name.starts_with(prefix))
+    }
+}
+
+impl Network {
+    /// Name of an interface.
+    #[must_use]
+    pub fn name(&self, interface: u32) -> Option<&str> {
+        self.interfaces.get(&interface).map(|interface| interface.name.as_str())
+    }
+
+    /// The host's entry for one of its addresses.
+    #[must_use]
+    pub fn address(&self, ip: IpAddr) -> Option<&Address> {
+        self.addresses.iter().find(|address| address.net.addr() == ip)
+    }
+
+    /// The host's address in the smallest connected network that contains `ip`.
+    #[must_use]
+    pub fn connected(&self, ip: IpAddr) -> Option<&Address> {
+        self.addresses.iter().filter(|address| address.net.contains(&ip)).max_by_key(|address| address.net.prefix_len())
+    }
+
+    /// The route of the main table that applies to all of `net`, ignoring Fairlead's own routes.
+    #[must_use]
+    pub fn route_to(&self, net: IpNet) -> Option<&Route> {
+        let covering = self.routes.iter().filter(|route| route.is_main && route.destination.contains(&net));
+        covering
+            .filter(|route| !route.is_ours)
+            .max_by_key(|route| (route.destination.prefix_len(), std::cmp::Reverse(route.metric)))
+    }
+
+    /// True if an interface is a container engine's bridge.
+    #[must_use]
+    pub fn is_container_bridge(&self, interface: u32) -> bool {
+        self.interfaces.get(&interface).is_some_and(Interface::is_container_bridge)
+    }
+
+    /// Stable addresses, except those of container bridges.
+    pub fn external_addresses(&self) -> impl Iterator<Item = &Address> {
+        self.addresses.iter().filter(|address| address.is_stable && !self.is_container_bridge(address.interface))
+    }
+
+    /// True if the host has addresses of this family on more than one interface, not counting container bridges.
+    #[must_use]
+    pub fn is_multihomed(&self, family: Family) -> bool {
+        let of_family = self.external_addresses().filter(|address| Family::of(address.net.addr()) == family);
+        let mut interfaces = of_family.map(|address| address.interface);
+        interfaces.next().is_some_and(|first| interfaces.any(|other| other != first))
+    }
+
+    /// Every address of the node. The advertised ones come first, since the first of a family is the source address of the
+    /// node's own connections. One that no interface has (the host is behind NAT) cannot be a source and comes last.
+    #[must_use]
+    pub fn node_addresses(&self, advertised: &[IpAddr]) -> Vec<IpAddr> {
+        let own = self.addresses.iter().filter(|address| address.is_stable);
+        let mut ranked: Vec<(u8, IpAddr)> = own
+            .map(|address| match address.net.addr() {
+                ip if advertised.contains(&ip) => (0, ip),
+                ip if self.is_container_bridge(address.interface) => (2, ip),
+                ip => (1, ip),
+            })
+            .chain(advertised.iter().map(|ip| (3, *ip)))
+            .collect();
+        ranked.sort_unstable();
+        let mut seen = std::collections::BTreeSet::new();
+        ranked.into_iter().map(|(_, ip)| ip).filter(|ip| seen.insert(*ip)).collect()
+    }
+}
+
+/// The `nameserver` addresses in a resolv.conf.
+#[must_use]
+pub fn parse_resolvers(text: &str) -> Vec<IpAddr> {
+    let address = |line: &str| {
+        let mut words = line.split_whitespace();
+        words.next().filter(|keyword| *keyword == "nameserver")?;
+        words.next()?.split(['%', '#', ';']).next()?.parse().ok()
+    };
+    text.lines().filter_map(address).collect()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    /// A host from pairs of interface name and address; interfaces are numbered from 1 and get their connected routes.
+    pub fn host(addresses: &[(&str, &str)]) -> Network {
+        let mut network = Network::default();
+        for (interface, (name, net)) in (1..).zip(addresses) {
+            let is_bridge = name.starts_with("docker") || name.starts_with("br");
+            network.interfaces.insert(interface, Interface { name: (*name).to_owned(), is_bridge, port: None });
+            let net: IpNet = net.parse().unwrap();
+            network.addresses.push(Address { net, interface, is_stable: true });
+            network.routes.push(Route { interface, ..route(&net.trunc().to_string(), None) });
+        }
+        network
+    }
+
+    pub fn route(destination: &str, gateway: Option<&str>) -> Route {
+        Route {
+            destination: destination.parse().unwrap(),
+            delivers: true,
+            is_main: true,
+            is_ours: false,
+            gateways: gateway.iter().map(|ip| ip.parse().unwrap()).collect(),
+            interface: 1,
+            source: None,
+            metric: 0,
+        }
+    }
+
+    pub fn ips(texts: &[&str]) -> Vec<IpAddr> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn advertised_addresses_come_first_unless_they_are_not_assigned() {
+        let network = host(&[("docker0", "10.0.0.1/24"), ("pub", "198.51.100.2/24"), ("eth0", "203.0.113.9/24")]);
+        assert_eq!(network.node_addresses(&ips(&["203.0.113.9"])), ips(&["203.0.113.9", "198.51.100.2", "10.0.0.1"]));
+        assert_eq!(network.node_addresses(&ips(&["192.0.2.1"])).last(), ips(&["192.0.2.1"]).first());
+    }
+
+    #[test]
+    fn a_container_bridge_does_not_make_a_host_multihomed() {
+        assert!(!host(&[("eth0", "10.0.0.1/24"), ("docker0", "172.17.0.1/16")]).is_multihomed(Family::V4));
+        let two = host(&[("eth0", "10.0.0.1/24"), ("br0", "198.51.100.2/24")]);
+        assert_eq!(Family::ALL.map(|family| two.is_multihomed(family)), [true, false]);
+    }
+
+    #[test]
+    fn resolvers_are_read_and_everything_else_is_ignored() {
+        let text =
+            "# nameserver 1.1.1.1\nnameserver 10.0.0.2 # office\r\n nameserver\tfe80::1%eth0\nnameserver x\nsearch a\n";
+        assert_eq!(parse_resolvers(text), ips(&["10.0.0.2", "fe80::1"]));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_text_yields_at_most_one_resolver_per_line(text in "(nameserver|[ \t\n%#:.0-9a-f]|\\PC){0,80}") {
+            proptest::prop_assert!(parse_resolvers(&text).len() <= text.lines().count());
+        }
+    }
+}

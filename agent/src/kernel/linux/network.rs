@@ -1,0 +1,279 @@
+//! Reads and changes the host's interfaces, addresses and routes over rtnetlink (linux/rtnetlink.h, linux/if_link.h).
+
+use crate::host::network::{Address, BridgePort, Interface, Network, Route};
+use crate::kernel::linux::wire::{
+    CREATE, Request, Wire, address, attribute, attributes, messages, nest, number, octets, string, within,
+};
+use crate::plan::ipvs::DEVICE;
+use ipnet::IpNet;
+use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};
+use nix::errno::Errno;
+use nix::sys::socket::{MsgFlags, setsockopt, sockopt};
+use nix::sys::time::{TimeVal, TimeValLike as _};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The routing protocol number that identifies Fairlead's routes: `ip route show proto 174`.
+pub const ROUTE_PROTOCOL: u8 = 174;
+/// The metric of Fairlead's routes. Any other route to the same destination wins.
+const ROUTE_METRIC: u32 = 1 << 30;
+
+const RTM_GETLINK: u16 = 18;
+const RTM_SETLINK: u16 = 19;
+const RTM_GETADDR: u16 = 22;
+const RTM_NEWROUTE: u16 = 24;
+const RTM_DELROUTE: u16 = 25;
+const RTM_GETROUTE: u16 = 26;
+const AF_INET: u8 = 2;
+const AF_BRIDGE: u8 = 7;
+const AF_INET6: u8 = 10;
+const LINK_HEADER: usize = 16;
+const ADDRESS_HEADER: usize = 8;
+const ROUTE_HEADER: usize = 12;
+
+const IFLA_IFNAME: u16 = 3;
+const IFLA_MASTER: u16 = 10;
+const IFLA_PROTINFO: u16 = 12;
+const IFLA_LINKINFO: u16 = 18;
+const IFLA_LINK_NETNSID: u16 = 37;
+const IFLA_INFO_KIND: u16 = 1;
+const IFLA_INFO_SLAVE_KIND: u16 = 4;
+const IFLA_INFO_SLAVE_DATA: u16 = 5;
+const IFLA_BRPORT_MODE: u16 = 4;
+
+const IFA_ADDRESS: u16 = 1;
+const IFA_LOCAL: u16 = 2;
+const IFA_TARGET_NETNSID: u16 = 10;
+/// IFA_F_TEMPORARY, IFA_F_DADFAILED and IFA_F_TENTATIVE. In IPv4 the first bit means "secondary".
+const UNSTABLE_IPV6: u8 = 0x01 | 0x08 | 0x40;
+
+const RTA_DST: u16 = 1;
+const RTA_OIF: u16 = 4;
+const RTA_GATEWAY: u16 = 5;
+const RTA_PRIORITY: u16 = 6;
+const RTA_PREFSRC: u16 = 7;
+const RTA_MULTIPATH: u16 = 9;
+const RT_TABLE_MAIN: u8 = 254;
+const RT_SCOPE_LINK: u8 = 253;
+const RT_SCOPE_NOWHERE: u8 = 255;
+const RTPROT_KERNEL: u8 = 2;
+const RTN_UNICAST: u8 = 1;
+const RTN_LOCAL: u8 = 2;
+/// RTN_BLACKHOLE, RTN_UNREACHABLE, RTN_PROHIBIT and RTN_THROW.
+const NOT_DELIVERING: std::ops::RangeInclusive<u8> = 6..=9;
+
+/// RTNLGRP_LINK, then IFADDR, ROUTE and NETCONF of IPv4 and of IPv6.
+const GROUPS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
+/// Notifications read in one call.
+const MAX_NOTIFICATIONS: usize = 1_000;
+
+/// An rtnetlink socket. It stays in the network namespace of the thread that opened it.
+pub struct RouteSocket(Wire);
+
+impl RouteSocket {
+    /// Opens a socket. Reading needs no privileges.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn open() -> io::Result<Self> {
+        let wire = Wire::open(NETLINK_ROUTE)?;
+        wire.filter_dumps()?;
+        Ok(Self(wire))
+    }
+
+    /// Reads interfaces, addresses and routes.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn read(&mut self) -> io::Result<Network> {
+        let links = self.0.dump((RTM_GETLINK, &[0; LINK_HEADER]))?;
+        let mut interfaces: BTreeMap<u32, Interface> = links.iter().filter_map(|(_, body)| interface(body)).collect();
+        let ipvs = interfaces.iter().find(|(_, interface)| interface.name == DEVICE).map(|(index, _)| *index);
+        interfaces.retain(|index, _| Some(*index) != ipvs);
+        let mut addresses = self.addresses(&[0; ADDRESS_HEADER])?;
+        addresses.retain(|address| Some(address.interface) != ipvs);
+        let listed = self.0.dump((RTM_GETROUTE, &[0; ROUTE_HEADER]))?;
+        let routes = listed.iter().filter_map(|(_, body)| route(body)).filter(|route| Some(route.interface) != ipvs);
+        Ok(Network { interfaces, addresses, routes: routes.collect(), resolvers: Vec::new() })
+    }
+
+    /// The addresses in another network namespace, identified as in [`BridgePort::peer_namespace`].
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn peer_addresses(&mut self, namespace: u32) -> io::Result<Vec<IpAddr>> {
+        let mut request = vec![0; ADDRESS_HEADER];
+        attribute(&mut request, IFA_TARGET_NETNSID, &namespace.to_ne_bytes());
+        Ok(self.addresses(&request)?.iter().map(|address| address.net.addr()).collect())
+    }
+
+    fn addresses(&mut self, request: &[u8]) -> io::Result<Vec<Address>> {
+        Ok(self.0.dump((RTM_GETADDR, request))?.iter().filter_map(|(_, body)| interface_address(body)).collect())
+    }
+
+    /// Adds a route of Fairlead's to the main table. An identical route is not an error.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn add_route(&mut self, destination: IpNet, interface: u32, source: IpAddr) -> io::Result<()> {
+        let mut body = our_route(destination, RT_SCOPE_LINK);
+        attribute(&mut body, RTA_OIF, &interface.to_ne_bytes());
+        attribute(&mut body, RTA_PREFSRC, &octets(source));
+        self.change(&Request { kind: RTM_NEWROUTE, flags: CREATE, body }, Errno::EEXIST)
+    }
+
+    /// Deletes a route of Fairlead's. A missing route is not an error.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn delete_route(&mut self, destination: IpNet) -> io::Result<()> {
+        let body = our_route(destination, RT_SCOPE_NOWHERE);
+        self.change(&Request { kind: RTM_DELROUTE, flags: 0, body }, Errno::ESRCH)
+    }
+
+    /// Sets the hairpin mode of a bridge port. A missing port is not an error.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn set_hairpin(&mut self, port: u32, enabled: bool) -> io::Result<()> {
+        let mut body = vec![0; LINK_HEADER];
+        body[0] = AF_BRIDGE;
+        body[4..8].copy_from_slice(&port.to_ne_bytes());
+        nest(&mut body, IFLA_PROTINFO, |out| attribute(out, IFLA_BRPORT_MODE, &[u8::from(enabled)]));
+        self.change(&Request { kind: RTM_SETLINK, flags: 0, body }, Errno::ENODEV)
+    }
+
+    fn change(&mut self, request: &Request, ignored: Errno) -> io::Result<()> {
+        match self.0.ask(request) {
+            Err(error) if error.raw_os_error() != Some(ignored as i32) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Receives notifications about interfaces, addresses, routes and forwarding settings.
+pub struct NetworkWatch(Socket);
+
+impl NetworkWatch {
+    /// Subscribes in this thread's network namespace.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn open() -> io::Result<Self> {
+        let mut socket = Socket::new(NETLINK_ROUTE)?;
+        socket.bind(&SocketAddr::new(0, 0))?;
+        GROUPS.iter().try_for_each(|group| socket.add_membership(*group))?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(1))?;
+        Ok(Self(socket))
+    }
+
+    /// Waits up to a second, and returns whether something changed. Local routes do not count: IPVS mode adds one per
+    /// Service, and the kernel's own come with an address notification.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn wait(&self) -> io::Result<bool> {
+        let is_local_route =
+            |kind, body: &[u8]| matches!(kind, RTM_NEWROUTE | RTM_DELROUTE) && body.get(7) == Some(&RTN_LOCAL);
+        let mut changed = false;
+        let mut bytes = Vec::with_capacity(64 * 1024);
+        for count in 0..MAX_NOTIFICATIONS {
+            bytes.clear();
+            match self.0.recv(&mut bytes, if count == 0 { 0 } else { MsgFlags::MSG_DONTWAIT.bits() }) {
+                Ok(_) => changed |= messages(&bytes).any(|(kind, _, body)| !is_local_route(kind, body)),
+                // Notifications were lost.
+                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => changed = true,
+                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(changed)
+    }
+}
+
+fn our_route(destination: IpNet, scope: u8) -> Vec<u8> {
+    let family = if destination.addr().is_ipv4() { AF_INET } else { AF_INET6 };
+    let mut body = vec![family, destination.prefix_len(), 0, 0, RT_TABLE_MAIN, ROUTE_PROTOCOL, scope, RTN_UNICAST];
+    body.resize(ROUTE_HEADER, 0);
+    attribute(&mut body, RTA_DST, &octets(destination.network()));
+    attribute(&mut body, RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes());
+    body
+}
+
+fn interface(body: &[u8]) -> Option<(u32, Interface)> {
+    let (header, fields) = body.split_at_checked(LINK_HEADER)?;
+    let info = within(fields, IFLA_LINKINFO);
+    let port = (string(within(info, IFLA_INFO_SLAVE_KIND)) == "bridge").then(|| BridgePort {
+        bridge: number(within(fields, IFLA_MASTER)),
+        hairpin: within(within(info, IFLA_INFO_SLAVE_DATA), IFLA_BRPORT_MODE) == [1],
+        peer_namespace: attributes(fields).find(|(kind, _)| *kind == IFLA_LINK_NETNSID).map(|(_, id)| number(id)),
+    });
+    let is_bridge = string(within(info, IFLA_INFO_KIND)) == "bridge";
+    Some((number(&header[4..]), Interface { name: string(within(fields, IFLA_IFNAME)), is_bridge, port }))
+}
+
+fn interface_address(body: &[u8]) -> Option<Address> {
+    let (header, fields) = body.split_at_checked(ADDRESS_HEADER)?;
+    // On a point-to-point link IFA_ADDRESS is the peer's.
+    let ip = address(within(fields, IFA_LOCAL)).or_else(|| address(within(fields, IFA_ADDRESS)))?;
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
+    let is_stable = ip.is_ipv4() || header[2] & UNSTABLE_IPV6 == 0;
+    let net = IpNet::new(ip, header[1]).ok().filter(|_| !is_link_local && !ip.is_loopback())?;
+    Some(Address { net, interface: number(&header[4..]), is_stable })
+}
+
+fn route(body: &[u8]) -> Option<Route> {
+    let (header, fields) = body.split_at_checked(ROUTE_HEADER)?;
+    let (table, protocol, kind) = (header[4], header[5], header[7]);
+    let delivers = kind == RTN_UNICAST || (kind == RTN_LOCAL && protocol != RTPROT_KERNEL);
+    if !delivers && !NOT_DELIVERING.contains(&kind) {
+        return None;
+    }
+    let unspecified: IpAddr = match header[0] {
+        AF_INET => Ipv4Addr::UNSPECIFIED.into(),
+        AF_INET6 => Ipv6Addr::UNSPECIFIED.into(),
+        _ => return None,
+    };
+    let hops = next_hops(within(fields, RTA_MULTIPATH)).chain([fields]);
+    Some(Route {
+        destination: IpNet::new(address(within(fields, RTA_DST)).unwrap_or(unspecified), header[1]).ok()?,
+        delivers,
+        is_main: table == RT_TABLE_MAIN,
+        is_ours: protocol == ROUTE_PROTOCOL,
+        gateways: hops.filter_map(|hop| address(within(hop, RTA_GATEWAY))).collect(),
+        interface: number(within(fields, RTA_OIF)),
+        source: address(within(fields, RTA_PREFSRC)),
+        metric: number(within(fields, RTA_PRIORITY)),
+    })
+}
+
+/// The attributes of each `struct rtnexthop`. It starts with a 16-bit length as an attribute does, and has four more bytes.
+fn next_hops(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
+    attributes(bytes).filter_map(|(_, hop)| hop.get(4..))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_is_read_as_it_was_written() {
+        let destination = "10.96.0.0/12".parse().unwrap();
+        let read = route(&our_route(destination, RT_SCOPE_LINK)).unwrap();
+        assert_eq!((read.destination, read.metric), (destination, ROUTE_METRIC));
+        assert!(read.is_ours && read.is_main && read.delivers);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_truncated_or_random_message_yields_nothing_invalid(body in proptest::collection::vec(0_u8..16, 0..96)) {
+            proptest::prop_assert_eq!(interface(&body).is_some(), body.len() >= LINK_HEADER);
+            proptest::prop_assert!(interface_address(&body).is_none_or(|address| !address.net.addr().is_loopback()));
+            proptest::prop_assert!(route(&body).is_none() || matches!(body[0], AF_INET | AF_INET6));
+        }
+    }
+}
