@@ -1,0 +1,260 @@
+//! Names the rule that stops a packet and writes the command that lets the packet through.
+
+use std::fmt::Write;
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+
+use super::model::{Base, Family, Origin, Stage, TRANSLATED_MARK, Table};
+use super::walk::Outcome;
+use super::{Blocker, Packet};
+
+/// The most characters of a foreign name in a description.
+const MAX_SHOWN: usize = 64;
+/// Keywords of nft that a program that uses netlink or JSON might choose as the name of a table or chain.
+const NFT_KEYWORDS: &str = "accept bridge chain counter ct drop fwd inet ip ip6 limit log map mark masquerade meta \
+                            policy queue redirect reject rule ruleset set table tcp udp";
+
+/// A base chain that certainly drops a packet.
+pub struct Blocked<'a> {
+    pub table: &'a Table,
+    pub chain: &'a str,
+    pub base: Base,
+    pub outcome: &'a Outcome<'a>,
+    pub packet: &'a Packet,
+}
+
+/// One match of an accept rule, in each syntax.
+struct Selector {
+    iptables: String,
+    nft: String,
+    nft_json: Value,
+}
+
+impl Blocked<'_> {
+    pub fn blocker(&self) -> Blocker {
+        let fix = self.ufw().or_else(|| self.firewalld()).unwrap_or_else(|| match &self.table.origin {
+            Origin::Iptables { program, .. } => self.iptables(program),
+            Origin::Nftables => self.nftables(),
+        });
+        Blocker { rule: self.description(), fix }
+    }
+
+    fn description(&self) -> String {
+        let name = shown(&self.table.name);
+        let (table, drop) = match &self.table.origin {
+            Origin::Iptables { program, .. } => (format!("{} table {name}", shown(program)), "DROP"),
+            Origin::Nftables => (format!("nftables table {} {name}", self.table.family.name()), "drop"),
+        };
+        match self.outcome.last_drop {
+            Some(rule) => format!("rule {} of chain {} in {table} ({})", rule.number, shown(rule.chain), rule.verdict),
+            None => format!("the {drop} policy of chain {} in {table}", shown(self.chain)),
+        }
+    }
+
+    /// The chain that holds the dropping rule or policy.
+    fn culprit_chain(&self) -> &str {
+        self.outcome.last_drop.map_or(self.chain, |rule| rule.chain)
+    }
+
+    /// A ufw command, if the packet reaches ufw's user rules.
+    fn ufw(&self) -> Option<String> {
+        let is_user_chain = |chain: &str| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-");
+        let (protocol, address, port) = (self.packet.protocol, self.packet.destination.ip(), self.port());
+        if !self.outcome.visited.iter().any(|chain| is_user_chain(chain)) || !matches!(protocol, "tcp" | "udp") {
+            return None;
+        }
+        let denied = is_user_chain(self.culprit_chain());
+        let to = format!("to {address} port {port} proto {protocol}");
+        let (ufw, rule) = match self.base.stage {
+            Stage::Forward => ("ufw route", format!("allow {to}")),
+            Stage::Output => ("ufw", format!("allow out {to}")),
+            _ if denied => ("ufw", format!("allow {to}")),
+            _ => ("ufw", format!("allow {port}/{protocol}")),
+        };
+        // `prepend` does nothing if a deny rule has exactly the same matches. The plain form replaces such a rule.
+        Some(if denied { format!("{ufw} prepend {rule} && {ufw} {rule}") } else { format!("{ufw} {rule}") })
+    }
+
+    /// A firewalld command, if the packet reaches firewalld's zones or policies.
+    fn firewalld(&self) -> Option<String> {
+        if self.table.name == "firewalld_policy_drop" {
+            // This table exists in panic mode, with the raw chains, and during a reload.
+            let option = if self.chain.starts_with("raw_") { "--panic-off" } else { "--reload" };
+            return Some(format!("firewall-cmd {option}"));
+        }
+        let has_direct_chain = self.table.chains.contains_key(&format!("{}_direct", self.chain));
+        if has_direct_chain && self.table.name != "filter" && self.outcome.last_drop.is_none() {
+            // The iptables backend sets a DROP policy outside the filter table only in panic mode.
+            return Some("firewall-cmd --panic-off".to_owned());
+        }
+        let managed = match self.table.origin {
+            Origin::Nftables => self.table.name == "firewalld" && self.chain.starts_with("filter_"),
+            Origin::Iptables { .. } => self.table.name == "filter" && has_direct_chain,
+        };
+        let dispatched = |chain: &&str| chain.contains("_ZONES") || chain.contains("_POLICIES");
+        if !managed || !self.outcome.visited.iter().any(dispatched) {
+            return None;
+        }
+        let (protocol, port) = (self.packet.protocol, self.port());
+        let culprit = self.culprit_chain();
+        let explicit = ["_pre", "_deny"].iter().any(|suffix| culprit.ends_with(suffix))
+            || (self.base.stage == Stage::Input && culprit.contains("_policy_"));
+        let command = match self.firewalld_zone() {
+            Some(zone) if self.base.stage == Stage::Input && !explicit => {
+                format!("firewall-cmd --permanent --zone={zone} --add-port={port}/{protocol}")
+            }
+            _ => self.firewalld_policy(),
+        };
+        Some(format!("{command} && firewall-cmd --reload"))
+    }
+
+    /// The zone of an incoming packet.
+    fn firewalld_zone(&self) -> Option<&str> {
+        let mut visited = self.outcome.visited.iter();
+        let zone = match self.table.origin {
+            Origin::Nftables => {
+                visited.filter_map(|chain| chain.strip_prefix("filter_IN_")).find(|name| !name.starts_with("policy_"))
+            }
+            Origin::Iptables { .. } => {
+                visited.find(|chain| **chain == "INPUT_ZONES")?;
+                visited.next()?.strip_prefix("IN_")
+            }
+        };
+        zone.filter(|zone| is_identifier(zone))
+    }
+
+    /// Commands for a firewalld policy that accepts the packet before any zone sees it.
+    fn firewalld_policy(&self) -> String {
+        let (name, ingress, egress) = match self.base.stage {
+            Stage::Forward => ("fairlead-fwd", "ANY", "ANY"),
+            Stage::Output => ("fairlead-out", "HOST", "ANY"),
+            Stage::Input | Stage::Prerouting => ("fairlead-in", "ANY", "HOST"),
+        };
+        let (protocol, address, port) = (self.packet.protocol, self.packet.destination.ip(), self.port());
+        let family = if address.is_ipv6() { "ipv6" } else { "ipv4" };
+        let rule = format!("rule family={family} destination address={address} port port={port} protocol={protocol}");
+        let policy = format!("firewall-cmd --permanent --policy={name}");
+        // Creating the policy fails if an earlier fix did so, and the other commands must still run.
+        format!(
+            "firewall-cmd --permanent --new-policy={name}; {policy} --set-priority=-32768 && \
+             {policy} --add-ingress-zone={ingress} && {policy} --add-egress-zone={egress} && \
+             {policy} --add-rich-rule='{rule} accept'"
+        )
+    }
+
+    fn iptables(&self, program: &str) -> String {
+        // Only chains with a standard name in a standard table are base chains, so neither name needs quotes.
+        let table = if self.table.name == "filter" { String::new() } else { format!(" -t {}", self.table.name) };
+        let matches: Vec<String> = self.selectors().into_iter().map(|selector| selector.iptables).collect();
+        format!("{}{table} -I {} {} -j ACCEPT", quoted(program), self.chain, matches.join(" "))
+    }
+
+    fn nftables(&self) -> String {
+        let (family, table, chain) = (self.table.family.name(), &self.table.name, self.chain);
+        let selectors = self.selectors().into_iter();
+        let is_plain = |name: &str| is_identifier(name) && !NFT_KEYWORDS.split(' ').any(|keyword| keyword == name);
+        if is_plain(table) && is_plain(chain) {
+            let matches: Vec<String> = selectors.map(|selector| selector.nft).collect();
+            return format!("nft insert rule {family} {table} {chain} {} accept", matches.join(" "));
+        }
+        // nft parses its arguments again after the shell has removed the quotes. Only JSON keeps any name intact.
+        let mut statements: Vec<Value> = selectors.map(|selector| selector.nft_json).collect();
+        statements.push(json!({"accept": null}));
+        let rule = json!({"family": family, "table": table, "chain": chain, "expr": statements});
+        let command = json!({"nftables": [{"insert": {"rule": rule}}]});
+        format!("nft --json '{}'", ascii_json(&command))
+    }
+
+    /// The narrowest matches that recognize the packet in this base chain.
+    fn selectors(&self) -> Vec<Selector> {
+        let packet = self.packet;
+        if packet.translated && !self.base.may_precede_dnat() {
+            return vec![Selector::translated()];
+        }
+        if packet.established && !self.base.may_precede_conntrack() {
+            return vec![Selector::established()];
+        }
+        if packet.translated {
+            // The original destination is unknown here.
+            let source = packet.source.map(|source| Selector::address("-s", "saddr", source));
+            return source.into_iter().chain([Selector::protocol(packet.protocol)]).collect();
+        }
+        let remote = Some(packet.destination.ip()).filter(|_| !packet.destination_is_local);
+        let destination = remote.map(|address| Selector::address("-d", "daddr", address));
+        destination.into_iter().chain([Selector::port(packet.protocol, self.port())]).collect()
+    }
+
+    fn port(&self) -> u16 {
+        self.packet.destination.port()
+    }
+}
+
+impl Selector {
+    fn new(iptables: String, nft: String, left: &Value, right: &Value) -> Self {
+        Self { iptables, nft, nft_json: json!({"match": {"op": "==", "left": left, "right": right}}) }
+    }
+
+    fn translated() -> Self {
+        let mark = format!("{TRANSLATED_MARK:#x}");
+        let left = json!({"&": [{"ct": {"key": "mark"}}, mark]});
+        let nft = format!("ct mark and {mark} == {mark}");
+        Self::new(format!("-m connmark --mark {mark}/{mark}"), nft, &left, &json!(mark))
+    }
+
+    fn established() -> Self {
+        let (iptables, nft) = ("-m conntrack --ctstate ESTABLISHED,RELATED", "ct state established,related");
+        let states = json!({"set": ["established", "related"]});
+        Self::new(iptables.to_owned(), nft.to_owned(), &json!({"ct": {"key": "state"}}), &states)
+    }
+
+    fn address(option: &str, field: &str, address: IpAddr) -> Self {
+        let header = Family::of(address).name();
+        let left = json!({"payload": {"protocol": header, "field": field}});
+        let right = json!(address.to_string());
+        Self::new(format!("{option} {address}"), format!("{header} {field} {address}"), &left, &right)
+    }
+
+    fn protocol(protocol: &str) -> Self {
+        let left = json!({"meta": {"key": "l4proto"}});
+        Self::new(format!("-p {protocol}"), format!("meta l4proto {protocol}"), &left, &json!(protocol))
+    }
+
+    fn port(protocol: &str, port: u16) -> Self {
+        let left = json!({"payload": {"protocol": protocol, "field": "dport"}});
+        Self::new(format!("-p {protocol} --dport {port}"), format!("{protocol} dport {port}"), &left, &json!(port))
+    }
+}
+
+/// Whether `name` needs no quotes in a shell or in nft.
+fn is_identifier(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && name.chars().all(|next| next.is_ascii_alphanumeric() || "_-./".contains(next))
+}
+
+/// A foreign name as one short line of printable ASCII.
+fn shown(name: &str) -> String {
+    if is_identifier(name) && name.len() <= MAX_SHOWN {
+        return name.to_owned();
+    }
+    let mut escaped = name.escape_default();
+    let start: String = escaped.by_ref().take(MAX_SHOWN).collect();
+    format!("\"{start}{}\"", if escaped.next().is_some() { "..." } else { "" })
+}
+
+fn quoted(word: &str) -> String {
+    shlex::try_quote(word).map_or_else(|_| "iptables".to_owned(), String::from)
+}
+
+/// JSON that is safe between single quotes and on a terminal.
+fn ascii_json(value: &Value) -> String {
+    let mut text = String::new();
+    for unit in value.to_string().encode_utf16() {
+        match u8::try_from(unit) {
+            Ok(byte @ b' '..=b'~') if byte != b'\'' => text.push(byte.into()),
+            // Writing to a String cannot fail.
+            _ => _ = write!(text, "\\u{unit:04x}"),
+        }
+    }
+    text
+}
