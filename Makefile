@@ -12,7 +12,7 @@ PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
+.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
 	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## this list
@@ -38,6 +38,11 @@ test-deploy: ## the Ansible collection on Debian hosts, under load (as root; SHO
 	@$(BUILD) $(PROFILE)
 	$(if $(SHORT),,@deploy/build/version.sh later $(PROFILE) $(TARGET)/newer.bin)
 	@deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
+
+test-hosts: ## Docker, Podman, firewalls and unusual networks in every data plane (as root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
+	@$(PREPARE) build run vm host-profiles
+	@$(BUILD) $(PROFILE)
+	@deploy/test/hosts/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
 
 fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build

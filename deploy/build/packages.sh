@@ -4,7 +4,8 @@
 # the machine is left as it is), and what the packages enabled is disabled again.
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
-# Ansible collection to its rules · layout: to see what runs · demo · test · jepsen · bench
+# Ansible collection to its rules · layout: to see what runs · demo · test · jepsen · bench ·
+# host-profiles: the container engines and firewalls of `make test-hosts`
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -21,6 +22,11 @@ for purpose in "$@"; do
     jepsen) packages+=(faketime) ;;
     lint) packages+=(git python3-venv shellcheck) ;;
     hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf) ;;
+    host-profiles)
+      packages+=(podman netavark uidmap slirp4netns busybox-static ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
+      # Docker's own packages conflict with Debian's. Where they are installed, the tests use them.
+      vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
+      [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     layout) packages+=(valgrind python3-minimal) ;;
     bench) packages+=(etcd-server curl procps) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;
@@ -54,8 +60,10 @@ if [ ! -e "$policy" ]; then
   chmod 755 "$policy"
 fi
 install() {
-  DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 -o Dpkg::Use-Pty=0 -qq install -y --no-install-recommends "${missing[@]}" > /dev/null
+  DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 -o Dpkg::Use-Pty=0 -qq install -y --no-remove --no-install-recommends "${missing[@]}" > /dev/null
 }
+enabled_units() { find /etc/systemd/system /etc/systemd/user -type l -path '*.wants/*' 2> /dev/null | sort || true; }
+enabled_before=$(enabled_units)
 echo "packages.sh: installing ${missing[*]} (no daemon is started)" >&2
 if ! install 2> /dev/null; then
   apt-get -o DPkg::Lock::Timeout=300 -qq update
@@ -68,4 +76,11 @@ for daemon in nginx:nginx etcd-server:etcd prometheus:prometheus; do
       if command -v systemctl > /dev/null; then systemctl -q disable "${daemon##*:}" > /dev/null 2>&1 || true; fi
       if command -v update-rc.d > /dev/null; then update-rc.d "${daemon##*:}" disable > /dev/null 2>&1 || true; fi ;;
   esac
+done
+# Container engines and firewalls enable several units each, some through their dependencies.
+comm -13 <(echo "$enabled_before") <(enabled_units) | while read -r link; do
+  unit=${link##*/} scope=--system
+  [[ $unit =~ ^(docker|containerd|podman|netavark|ufw|firewalld) ]] || continue
+  [[ $link != /etc/systemd/user/* ]] || scope=--global
+  systemctl -q "$scope" disable "$unit" > /dev/null 2>&1 || rm -f "$link"
 done

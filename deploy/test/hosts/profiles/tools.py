@@ -1,0 +1,106 @@
+"""A plain host, with its own nft and with the newer ones of other Debian releases."""
+
+import concurrent.futures
+import itertools
+import threading
+
+from case import INNER
+from catalog import NO_NFTABLES, profile
+from cluster import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest, write_workload
+from system import Failure
+from traffic import flows, listen, send
+
+NFTABLES_ONLY = {"iptables": "this data plane does not program rules with nft", **NO_NFTABLES}
+BACKENDS = [f"sticky-{number}" for number in range(8)]
+
+
+@profile("plain", "no firewall; connectivity test with a backend that never accepts", short=("nftables",))
+def plain(case):
+    case.build()
+    case.start(case.ordinary_flows())
+    paths = case.standard_services()
+    paths += case.to_cluster_ip(case.inner, case.local) + case.to_cluster_ip(case.inner, case.remote)
+    case.expect_working("Service traffic", paths)
+    case.expect_exit("connectivity test exits 0", 0, "connectivity", "test", "local", "remote")
+
+    # The kernel completes handshakes for this socket, but no request is ever read.
+    with listen(case.n1, 8082):
+        write_workload(case.n1, "stuck", 8082)
+        ports = [{"port": SERVICE_PORT, "targetPort": "tcp"}]
+        (stuck,) = case.cluster.create_services("stuck", ports=ports)
+        case.eventually("the backend is registered", lambda: [] if case.cluster.endpoints(stuck) else ["no endpoint"])
+        case.cluster.program_a_change()
+        result = case.cluster.cli("connectivity", "test", "stuck", check=False)
+        problems = [] if result.returncode == 1 else [f"exit code {result.returncode}", *result.output.splitlines()]
+        case.expect("connectivity test fails for a backend that never accepts", problems)
+
+
+@profile("nft-unstable", "the same with Debian unstable's nft", excluded=NFTABLES_ONLY, nft_suite="unstable")
+@profile("nft-trixie", "the same with Debian 13's nft", short=("nftables",), excluded=NFTABLES_ONLY, nft_suite="trixie")
+@profile("affinity", "session affinity over a restart; dataplane diff under churn")
+def affinity(case):
+    case.build()
+    clients = [case.inner.add_address("eth0", INNER, number) for number in range(10, 14)]
+    case.start(case.ordinary_flows())
+    for port, name in enumerate(BACKENDS, 9000):
+        case.add_backend(case.n2, name, port, app="sticky")
+    (service,) = case.cluster.create_services("sticky", sessionAffinity="ClientIP")
+    case.eventually(
+        "all backends are registered",
+        lambda: [] if len(case.cluster.endpoints(service)) == 2 * len(BACKENDS) else ["some are missing"],
+    )
+    case.cluster.program_a_change()
+    paths = [
+        flow
+        for source in clients
+        for flow in flows(
+            f"client {source[4]}", case.inner, service.cluster_ip, SERVICE_PORT, *BACKENDS, sources=source
+        )
+    ]
+    case.expect_working("Service traffic", paths)
+    before = send(paths)
+    case.agents[case.n1].restart()
+    moved = [f"{flow}: {before[flow].server}, then {now}" for flow, now in send(paths).items() if now != before[flow]]
+    case.expect("clients keep their backend over an agent restart", moved)
+    case.expect("dataplane diff is clean with pinned clients", drift(case, 1))
+
+    stop = threading.Event()
+    with concurrent.futures.ThreadPoolExecutor(1) as pool:
+        churning = pool.submit(churn, case.cluster, stop)
+        try:
+            case.expect("dataplane diff is clean under churn", drift(case, 10 if case.short or case.in_vm else 35))
+        finally:
+            stop.set()
+        churning.result()
+
+
+def drift(case, runs):
+    results = [case.cluster.cli("dataplane", "diff", "--node=n1", check=False) for _ in range(runs)]
+    failed = [result.output for result in results if result.returncode != 0]
+    return [f"{len(failed)} of {runs} runs report drift:", *failed[0].splitlines()] if failed else []
+
+
+def churn(cluster, stop):
+    """Keeps replacing the endpoints of a Service that gets no traffic."""
+    cluster.apply([service_manifest("churn", [4], type="ClusterIP", ports=[{"port": SERVICE_PORT}])])
+    for generation in itertools.count():
+        cluster.apply([churn_pod(number, generation) for number in range(20)])
+        if stop.is_set():
+            break
+    if not cluster.api(f"{DEFAULT_NAMESPACE}/endpoints/churn").get("subsets"):
+        raise Failure("the churn produced no endpoints")
+
+
+def churn_pod(number, generation):
+    ready = (number + generation) % 2 == 0
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": {"name": f"churn-{number}", "labels": {"app": "churn"}},
+        "spec": {"containers": [{"name": "main", "image": "none"}]},
+        "status": {
+            "phase": "Running",
+            "podIP": f"10.244.0.{number + 1}",
+            "conditions": [{"type": "Ready", "status": str(ready)}],
+        },
+    }

@@ -1,0 +1,213 @@
+#!/usr/bin/env python3
+"""Tests Fairlead on host profiles in every data plane, with real packets and the real programs. Needs root.
+
+Every case runs in namespaces of its own. Mode ipvs runs in a user-mode kernel (deploy/vm/run.sh).
+"""
+
+import argparse
+import json
+import os
+import resource
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import traceback
+from pathlib import Path
+
+sys.dont_write_bytecode = True
+
+import profiles  # noqa: E402, F401 - registers the profiles
+import report  # noqa: E402
+import sandbox  # noqa: E402
+from case import Case  # noqa: E402
+from catalog import MODES, PROFILES  # noqa: E402
+from system import Failure  # noqa: E402
+
+DEPLOY = Path(__file__).resolve().parents[2]
+CASE_SECONDS = 900
+VM_SECONDS = 3600
+# Debian unstable changes daily and may need an archive key that this system does not have.
+OPTIONAL_SUITES = {"unstable"}
+
+
+def parse_arguments():
+    def list_of(choices):
+        def parse(text):
+            if unknown := [name for name in text.split(",") if name not in choices]:
+                raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}")
+            return list(dict.fromkeys(text.split(",")))
+
+        return parse
+
+    listing = "\n".join(f"  {profile.name:26}{profile.summary}" for profile in PROFILES.values())
+    parser = argparse.ArgumentParser(
+        description=__doc__, epilog=f"profiles:\n{listing}", formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("binary", type=lambda path: Path(path).resolve(), help="the fairlead binary")
+    parser.add_argument("--short", action="store_true", help="fewer requests and, without --only, fewer cases")
+    parser.add_argument("--only", type=list_of(PROFILES), metavar="PROFILE,...", help="default: all")
+    parser.add_argument("--modes", type=list_of(MODES), default=MODES, metavar="MODE,...", help=", ".join(MODES))
+    parser.add_argument("--jobs", type=int, default=min(2 * os.cpu_count(), 8), help="cases that run at the same time")
+    parser.add_argument("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
+    parser.add_argument("--in-vm", type=Path, help=argparse.SUPPRESS)
+    arguments = parser.parse_args()
+    if not os.access(arguments.binary, os.X_OK):
+        parser.error(f"{arguments.binary} is not an executable file")
+    if arguments.jobs < 1:
+        parser.error("--jobs must be at least 1")
+    if os.geteuid() != 0:
+        parser.error("run this as root: it creates namespaces")
+    return arguments
+
+
+def select(arguments):
+    """Returns the (profile, mode) pairs to run, {pair: reason} for those that cannot, and {suite: directory}."""
+    cases, not_run, tools = [], {}, {}
+    for name in arguments.only or PROFILES:
+        profile = PROFILES[name]
+        for mode in arguments.modes:
+            if arguments.short and not arguments.only and mode not in profile.short:
+                continue
+            suite = profile.nft_suite
+            if mode not in profile.excluded and suite and suite not in tools:
+                tools[suite] = fetch_nft(suite)
+            if mode in profile.excluded:
+                not_run[name, mode] = profile.excluded[mode]
+            elif suite and not tools[suite]:
+                not_run[name, mode] = f"nft could not be fetched from Debian {suite}"
+            else:
+                cases.append((name, mode))
+    return cases, not_run, tools
+
+
+def fetch_nft(suite):
+    fetched = subprocess.run([DEPLOY / "build/newer-nft.sh", suite], stdout=subprocess.PIPE, text=True, check=False)
+    if fetched.returncode != 0:
+        if suite not in OPTIONAL_SUITES:
+            sys.exit(f"run.py: could not fetch nft from Debian {suite}")
+        return None
+    directory = Path(fetched.stdout.strip())
+    print(f"Debian {suite}: {subprocess.check_output([directory / 'nft', '--version'], text=True).strip()}")
+    return directory.parent
+
+
+def run_case(name, mode, arguments, output):
+    """Runs inside the sandbox."""
+    case = Case(mode, arguments.short, bool(arguments.in_vm), arguments.timeout)
+    for step in (lambda: PROFILES[name].run(case), case.finish):
+        try:
+            step()
+        except Failure as failure:
+            case.expect("the profile runs to its end", str(failure).splitlines())
+        except Exception:  # noqa: BLE001 - reported with the case's other failures and logs
+            case.expect("the profile runs to its end", traceback.format_exc(limit=-4).splitlines())
+    json.dump(case.result(), output)
+    output.flush()
+
+
+def missing_result(name, mode, reason):
+    failures = [{"check": "the case reports a result", "details": [reason]}]
+    counts = dict.fromkeys(("checks", "requests", "failed_requests", "seconds"), 0)
+    return {"profile": name, "mode": mode, "failures": failures, "logs": {}, **counts}
+
+
+def run_cases(cases, tools, arguments):
+    """Yields each result as its case ends."""
+    waiting, running = list(cases), {}
+    try:
+        while waiting or running:
+            while waiting and len(running) < arguments.jobs:
+                name, mode = waiting.pop(0)
+                output = tempfile.TemporaryFile("w+")  # noqa: SIM115 - closed when the case ends
+                pid = sandbox.start(
+                    lambda name=name, mode=mode, output=output: run_case(name, mode, arguments, output),
+                    arguments.binary,
+                    tools.get(PROFILES[name].nft_suite),
+                    CASE_SECONDS,
+                )
+                running[pid] = (name, mode, output, time.monotonic())
+            pid, status = os.wait()
+            if pid not in running:
+                continue
+            name, mode, output, started = running.pop(pid)
+            with output:
+                output.seek(0)
+                text = output.read()
+            result = missing_result(name, mode, f"its sandbox failed, or it took more than {CASE_SECONDS} s")
+            result |= json.loads(text) if text and status == 0 else {}
+            result["seconds"] = time.monotonic() - started
+            report.progress(result)
+            yield result
+    finally:
+        for pid in running:
+            os.kill(pid, signal.SIGTERM)
+        for pid in running:
+            os.waitpid(pid, 0)
+
+
+def start_vm(names, cpu, arguments, results):
+    """Starts a kernel that runs these profiles one at a time: see Agent._mode."""
+    # The kernel and its processes take turns, and handing over between CPUs is slow.
+    command = ["taskset", "--cpu-list", str(cpu), DEPLOY / "vm/run.sh", "-m", "2G", "-t", str(VM_SECONDS)]
+    command += ["-w", results.parent, "--", sys.executable, Path(__file__).resolve(), arguments.binary]
+    command += ["--in-vm", results, "--modes=ipvs", "--jobs=1", f"--timeout={arguments.timeout}"]
+    command += ["--only", ",".join(names), *(["--short"] if arguments.short else [])]
+    return subprocess.Popen(command, stdin=subprocess.DEVNULL)
+
+
+def run_in_vm(cases, arguments):
+    # Loaded first, so that their sysctls are part of every case's first state.
+    subprocess.run(["modprobe", "-a", "bridge", "br_netfilter", "nf_conntrack", "ip_vs"], check=True)
+    sandbox.mount("cgroup2", "/sys/fs/cgroup", "cgroup2")
+    for result in run_cases(cases, {}, arguments):
+        with open(arguments.in_vm, "a") as file:
+            print(json.dumps(result), file=file)
+
+
+def run_all(cases, tools, arguments):
+    in_vm = [name for name, mode in cases if mode == "ipvs"]
+    cpus = sorted(os.sched_getaffinity(0))[: min(len(in_vm), arguments.jobs)]
+    machines = []
+    with tempfile.TemporaryDirectory(prefix="fairlead-test-hosts-") as directory:
+        try:
+            for index, cpu in enumerate(cpus):
+                machines.append(start_vm(in_vm[index :: len(cpus)], cpu, arguments, Path(directory, str(cpu))))
+            results = list(run_cases([case for case in cases if case[1] != "ipvs"], tools, arguments))
+            for machine in machines:
+                machine.wait()
+        finally:
+            for machine in machines:
+                machine.terminate()
+                machine.wait()
+        lines = [line for file in Path(directory).iterdir() for line in file.read_text().splitlines()]
+    reported = {result["profile"]: result for result in map(json.loads, lines)}
+    lost = "the user-mode kernel ended first"
+    return results + [reported.get(name) or missing_result(name, "ipvs", lost) for name in in_vm]
+
+
+def main():
+    arguments = parse_arguments()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    started = time.monotonic()
+    cases, not_run, tools = select(arguments)
+    if arguments.in_vm:
+        return run_in_vm(cases, arguments)
+    results = run_all(cases, tools, arguments)
+    failed = [result for result in results if result["failures"]]
+    for result in failed:
+        report.failure(result)
+    shown = {name for name, _ in [*cases, *not_run]}
+    report.table([name for name in PROFILES if name in shown], arguments.modes, results, not_run)
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    print(
+        f"{len(results) - len(failed)} of {len(results)} cases passed, with {sum(r['checks'] for r in results)} checks,"
+        f" in {time.monotonic() - started:.0f} s ({usage.ru_utime + usage.ru_stime:.0f} s of CPU time)"
+    )
+    return 1 if failed or not results else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
