@@ -36,11 +36,15 @@ pub struct Config {
     /// Addresses of all pods of the cluster, one range a family: traffic to a ClusterIP from elsewhere is masqueraded.
     /// Empty: as `pod_cidrs`.
     pub cluster_cidrs: Vec<IpNet>,
-    /// Addresses of this node's pods, one range a family. Empty = unknown; with `cluster_cidrs` unknown too, only hairpins
-    /// and traffic to external addresses are masqueraded.
+    /// Addresses of this node's pods, one range a family. Empty = unknown; with `cluster_cidrs` unknown too, forwarded
+    /// traffic to a ClusterIP keeps its source address.
     pub pod_cidrs: Vec<IpNet>,
     /// Masquerade all traffic to ClusterIPs.
     pub masquerade_all: bool,
+    /// Accept Service traffic ahead of the host's iptables firewall.
+    pub manage_firewall: bool,
+    /// Set the sysctls, routes and hairpin mode that Service traffic needs.
+    pub manage_network: bool,
     /// Labels of this node.
     pub labels: BTreeMap<String, String>,
     /// File of the network namespace in which rules are kept and probes are made; `None` = the process's own. The stream
@@ -83,6 +87,8 @@ impl Default for Config {
             cluster_cidrs: Vec::new(),
             pod_cidrs: Vec::new(),
             masquerade_all: false,
+            manage_firewall: true,
+            manage_network: true,
             labels: BTreeMap::new(),
             netns: None,
             workloads: None,

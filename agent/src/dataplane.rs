@@ -37,7 +37,7 @@ pub struct Dataplane {
     pub inspect: Box<dyn Inspect>,
     /// What was repaired.
     pub drifts: Arc<Drifts>,
-    /// The node.
+    /// The node at the agent's start.
     pub facts: NodeFacts,
     /// Its view.
     pub shared: Arc<Shared>,
@@ -65,6 +65,10 @@ impl Dataplane {
         answer
     }
 
+    fn facts(&self) -> NodeFacts {
+        self.shared.facts().unwrap_or_else(|| self.facts.clone())
+    }
+
     fn fill(&self, query: &DataplaneQuery, answer: &mut DataplaneAnswer) -> Result<(), String> {
         if query.rules {
             answer.rules = cut(self.inspect.rules().map_err(|error| error.to_string())?);
@@ -79,8 +83,9 @@ impl Dataplane {
             answer.reach = Some(self.reach(asked)?);
         }
         if !query.diff && query.trace.is_none() && query.reach.is_none() {
+            let facts = self.facts();
             let (mut frontends, packets): (Vec<_>, Vec<_>) =
-                self.shared.look(|view| frontends(view, &self.facts)).into_iter().unzip();
+                self.shared.look(|view| frontends(view, &facts)).into_iter().unzip();
             if query.observed {
                 let (_, ways) = self.inspect.trace(&packets).map_err(|error| error.to_string())?;
                 for ((frontend, packet), ways) in frontends.iter_mut().zip(&packets).zip(ways) {
@@ -97,13 +102,15 @@ impl Dataplane {
         if self.mode == "dry-run" {
             return Err("mode dry-run: no kernel has the rules, so nothing can be reached".to_owned());
         }
-        let planned = self.shared.look(|view| reach::plan::plan(view, &self.facts, asked));
-        reach::answer(planned, self.inspect.as_ref(), self.namespace.as_deref())
+        let facts = self.facts();
+        let planned = self.shared.look(|view| reach::plan::plan(view, &facts, asked));
+        reach::answer(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
     }
 
     fn trace(&self, asked: &TraceQuery) -> Result<TraceAnswer, String> {
         let packet = packet(asked)?;
-        let service = self.shared.look(|view| service_of(view, &self.facts, packet.destination.ip()));
+        let facts = self.facts();
+        let service = self.shared.look(|view| service_of(view, &facts, packet.destination.ip()));
         let (revision, mut ways) =
             self.inspect.trace(std::slice::from_ref(&packet)).map_err(|error| error.to_string())?;
         let Ways { intent, kernel } = ways.pop().ok_or("the packet left no trace")?;

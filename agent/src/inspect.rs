@@ -5,6 +5,7 @@ use crate::plan::trace::{Packet, Traced};
 use crate::plan::{NodeFacts, Plane, Style};
 use crate::witness::{Reader, Unread};
 use fairlead_proto::v1::DataplaneDiff;
+use std::collections::BTreeSet;
 
 /// Names in one answer.
 const NAMES: usize = 1_000;
@@ -54,13 +55,22 @@ impl<P: Plane> Inspect for Inspector<P> {
     }
 
     fn diff(&self) -> Result<DataplaneDiff, Unread> {
-        let (observed, should) = self.reader.read()?;
-        let ops = P::diff(&observed, &should.desired, Style::Edit);
-        let wrong: Vec<_> = ops.iter().filter(|op| P::is_repair(op)).collect();
+        let differences = || -> Result<(Vec<String>, u64), Unread> {
+            let (observed, should) = self.reader.read()?;
+            let ops = P::diff(&observed, &should.desired, Style::Edit);
+            Ok((ops.iter().filter(|op| P::is_repair(op)).map(ToString::to_string).collect(), should.revision))
+        };
+        let (mut wrong, mut revision) = differences()?;
+        if !wrong.is_empty() {
+            // The kernel does not flag every dump that skipped an entry, for example while it resizes a hash table.
+            let first: BTreeSet<String> = wrong.into_iter().collect();
+            (wrong, revision) = differences()?;
+            wrong.retain(|name| first.contains(name));
+        }
         Ok(DataplaneDiff {
-            names: wrong.iter().take(NAMES).map(ToString::to_string).collect(),
             count: wrong.len() as u64,
-            revision: should.revision,
+            names: wrong.into_iter().take(NAMES).collect(),
+            revision,
             settings: self.reader.kernel.settings()?,
         })
     }

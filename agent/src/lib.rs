@@ -39,11 +39,12 @@ use crate::dataplane::Dataplane;
 use crate::drift::Drifts;
 use crate::former::Former;
 use crate::health::HealthChecks;
+use crate::host::Host;
 use crate::inspect::Inspector;
 use crate::kernel::dry_run::DryRun;
-use crate::kernel::linux::{Iptables, Ipvs, Nftables, is_switched_on};
+use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::{Kernel, KernelError};
-use crate::plan::{InvalidPrefix, IptablesPlane, IpvsPlane, Names, NftablesPlane, NodeFacts, Plane};
+use crate::plan::{HostFacts, InvalidPrefix, IptablesPlane, IpvsPlane, Names, NftablesPlane, NodeFacts, Plane};
 use crate::probe::Probes;
 use crate::reconcile::{Progress, Reconcile};
 use crate::shared::{ClusterFacts, Shared};
@@ -143,17 +144,20 @@ async fn start(config: Config, cancel: CancellationToken) -> Result<(), AgentErr
         service_cidrs: cluster.service_cidrs,
         servers: cluster.servers,
         masquerade_all: config.masquerade_all,
-        tcp_be_liberal: is_switched_on(namespace.as_deref(), "netfilter/nf_conntrack_tcp_be_liberal"),
+        host: HostFacts { leave_firewall_closed: !config.manage_firewall, ..HostFacts::default() },
     };
-    let mut start = Start { config, store, loaded, facts, node_ip, namespace: namespace.clone(), cancel };
+    let start = Start { config, store, loaded, facts, node_ip, namespace: namespace.clone(), cancel };
     match mode {
         Mode::DryRun => start.serve::<IptablesPlane>(Arc::new(DryRun::default())).await,
         Mode::Nftables => start.serve::<NftablesPlane>(Arc::new(Nftables::new(namespace))).await,
         Mode::Ipvs => {
-            let kernel = Arc::new(Ipvs::new(namespace));
-            let prepared = kernel.clone();
-            let own = modes::blocking(move || Ok(prepared.prepare().and_then(|()| prepared.addresses())?)).await?;
-            start.facts.node_ips = modes::node_addresses(node_ip, own);
+            let kernel = Arc::new(Ipvs::new(namespace.clone()));
+            let (prepared, state_dir) = (kernel.clone(), start.config.state_dir.clone());
+            let prepare = move || {
+                host::record_ipvs_sysctls(namespace.as_deref(), &state_dir);
+                Ok(prepared.prepare()?)
+            };
+            modes::blocking(prepare).await?;
             start.serve::<IpvsPlane>(kernel).await
         }
         _ => {
@@ -206,14 +210,19 @@ impl Start {
         let certificate = Arc::new(Certificate::open(&config)?);
         let greeting = greeting(&config, mode, node_ip);
         let kept = (store, loaded.cluster);
-        let sync = Sync::new((greeting, certificate.clone()), shared.clone(), dataplane, kept).tells(standing.clone());
-        let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
         let mut tasks = Tasks::new(cancel.clone());
+        let host = match mode {
+            "dry-run" => Host::unmanaged(node_ip),
+            _ => Host::start(&config, mode == "ipvs", node_ip, (&mut tasks, &cancel)).await?,
+        };
+        let sync = Sync::new((greeting, certificate.clone()), shared.clone(), dataplane, kept).tells(standing.clone());
+        let sync = sync.with_host(host.node_ip.clone(), host.report);
+        let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
         let (sync, told) = look_for_workloads(sync, (&config, &shared), &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
         let probes = Probes::new(shared.clone(), sync.book(), node_ip, (told, bus));
         let reconcile = Reconcile::new(shared, kernel, facts, progress).watched(asked, drifts).tells(standing);
-        tasks.spawn_apart("reconcile", reconcile.run(cancel.clone()));
+        tasks.spawn_apart("reconcile", reconcile.with_host(host.manager).run(cancel.clone()));
         tasks.spawn("sync", sync.run(cancel.clone()));
         tasks.spawn("certificate", certificate.run(cancel.clone()));
         tasks.spawn("probe", probes.run(namespace.clone(), cancel.clone()));
@@ -256,7 +265,8 @@ fn look_for_workloads(
     Ok((sync.sharing(report, channel), told))
 }
 
-/// Removes every rule, chain, table, set, virtual server, address and route of ours from this host, and nothing else.
+/// Removes every rule, chain, table, set, virtual server, address and route of ours from this host, and restores the
+/// host settings that the agent changed.
 ///
 /// # Errors
 /// [`AgentError`]; [`AgentError::Foreign`] if the chains of that prefix aren't ours, [`AgentError::Running`] if an agent has
@@ -270,7 +280,12 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
         return Err(AgentError::Running);
     }
     let former = Former::read(state_dir, &names).names;
-    modes::blocking(move || modes::clean_all(None, &names, &former)).await
+    let state_dir = state_dir.to_owned();
+    modes::blocking(move || {
+        host::clean(&state_dir)?;
+        modes::clean_all(None, &names, &former)
+    })
+    .await
 }
 
 fn check(config: &Config) -> Result<(), AgentError> {

@@ -12,7 +12,6 @@ use crate::privilege::may_program;
 use crate::reconcile::Progress;
 use fairlead_proto::simulation::aside;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -71,14 +70,6 @@ async fn automatic(namespace: Option<PathBuf>) -> Mode {
             Mode::Iptables
         }
     }
-}
-
-/// The addresses at which a node takes NodePorts in mode ipvs, which has to name each: those that it has now, the one that
-/// it goes by first. One that isn't its own (it stands behind a translator) comes last: it can be no packet's source.
-pub(crate) fn node_addresses(node_ip: IpAddr, own: Vec<IpAddr>) -> Vec<IpAddr> {
-    let is_own = own.contains(&node_ip);
-    let others = own.into_iter().filter(|ip| *ip != node_ip);
-    if is_own { std::iter::once(node_ip).chain(others).collect() } else { others.chain([node_ip]).collect() }
 }
 
 /// Refuses to share chains with a kube-proxy. Chains without our marker are ours only if we have kept a view before.
@@ -303,7 +294,7 @@ mod tests {
             service_cidrs: Vec::new(),
             servers: Vec::new(),
             masquerade_all: false,
-            tcp_be_liberal: false,
+            ..NodeFacts::default()
         };
         let mut ops = iptables::diff::diff(&before.observed, &compile(&NodeView::default(), &facts), Style::Edit);
         ops.retain(|op| op.space().is_some_and(|space| space.table == Table::Filter));

@@ -6,15 +6,18 @@
 //! Without servers, and when the agent stops, the rules stay.
 //! INVARIANT: a revision is reported as applied only after the kernel took it.
 
-use crate::audit::{self, AUDIT_SHARE, Audit, Read, name_drift, rest};
+mod audits;
+
+use crate::audit::{self, AUDIT_SHARE, Audit};
 use crate::budget::Budget;
 use crate::drift::Drifts;
+use crate::host::{Invalidated, Manager};
 use crate::kernel::{Kernel, KernelError};
 use crate::metrics::now;
 use crate::plan::compile::Pace;
 use crate::plan::ramp::Ramps;
 use crate::plan::release::Releases;
-use crate::plan::{Desired, NodeFacts, Plane, Step, Style, compile};
+use crate::plan::{Desired, Family, NodeFacts, Plane, Step, Style, compile};
 use crate::shared::{ClusterFacts, Shared};
 use crate::standing::Standing;
 use crate::witness::{Ask, Witnesses};
@@ -27,16 +30,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Time between two readings of the kernel, unless it asks for another.
 pub const AUDIT_EVERY: Duration = Duration::from_secs(30);
-/// How many times as long it is for a kernel that tells of changes by others: what it didn't tell is our fault or its.
-const TOLD: u32 = 20;
 /// Readings of a huge kernel may take this much at once, if few were needed before (see `audit`).
 const AUDIT_SAVINGS: Duration = Duration::from_secs(2);
-/// From a change by somebody else to the reading that names it: others of the same hand may follow.
-const NOTICE_AFTER: Duration = Duration::from_millis(200);
 /// First and longest wait before a refused change is tried again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
-/// Ops remembered during an audit; an audit overtaken by more is thrown away.
-const OVERTAKEN: usize = 100_000;
 
 /// What the kernel serves.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -94,6 +91,10 @@ pub struct Reconcile<P: Plane> {
     witnesses: Witnesses<P>,
     drifts: Arc<Drifts>,
     standing: Arc<Standing>,
+    /// `None`: the host is neither examined nor changed.
+    host: Option<Manager>,
+    /// `facts` changed since they were last published.
+    facts_changed: bool,
 }
 
 /// What is to be done.
@@ -143,6 +144,8 @@ impl<P: Plane> Reconcile<P> {
             witnesses: Witnesses::default(),
             drifts: Arc::default(),
             standing: Arc::default(),
+            host: None,
+            facts_changed: false,
         }
     }
 
@@ -158,6 +161,13 @@ impl<P: Plane> Reconcile<P> {
     #[must_use]
     pub fn tells(mut self, standing: Arc<Standing>) -> Self {
         self.standing = standing;
+        self
+    }
+
+    /// With the manager of the host's settings.
+    #[must_use]
+    pub fn with_host(mut self, host: Option<Manager>) -> Self {
+        self.host = host;
         self
     }
 
@@ -179,6 +189,7 @@ impl<P: Plane> Reconcile<P> {
             if let Some(round) = self.take() {
                 self.bring_about(round);
             } else if self.known {
+                self.apply_host_settings();
                 self.note_version();
             }
             // Not before: a kernel that has to tell of its first thousands of elements takes half as long again.
@@ -190,6 +201,7 @@ impl<P: Plane> Reconcile<P> {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 changed = version.changed() => if changed.is_err() { return },
+                () = host_changed(&mut self.host) => {}
                 () = sleep_until(retry_at) => self.retry_at = None,
                 () = sleep_until(step_at) => self.step_at = None,
                 read = audit::read(&mut self.audit) => {
@@ -207,47 +219,14 @@ impl<P: Plane> Reconcile<P> {
         }
     }
 
-    /// Listens to the kernel, if it tells of changes by others.
-    fn watch(&mut self) -> mpsc::Receiver<()> {
-        let (to, noticed) = mpsc::channel(1);
-        let notice = move |heard| {
-            // One that is waiting already says as much.
-            if heard && to.try_send(()).is_ok() { true } else { !to.is_closed() }
-        };
-        self.hears = self.kernel.watch(Box::new(notice)).unwrap_or_else(|error| {
-            tracing::error!(%error, "drift is found by reading only");
-            false
-        });
-        self.audit_at = Instant::now() + self.period();
-        if self.hears {
-            // Of what came between the rules and now nobody told.
-            self.notice();
-        }
-        noticed
-    }
-
-    /// The kernel doesn't tell any more: it is read as often as one that never did.
-    fn listen_no_more(&mut self) {
-        self.hears = false;
-        self.audit_at = self.audit_at.min(Instant::now() + self.period());
-    }
-
-    /// Time between two readings.
-    fn period(&self) -> Duration {
-        if self.hears { self.audit_every * TOLD } else { self.audit_every }
-    }
-
-    /// Somebody else changed the kernel: it is read soon.
-    fn notice(&mut self) {
-        self.noticed = true;
-        self.audit_at = self.audit_at.min(Instant::now() + NOTICE_AFTER).max(self.rest_until);
-    }
-
     /// Compiles what was touched; `None`: nothing to do now.
     fn take(&mut self) -> Option<Round<P>> {
         let shared = self.shared.clone();
         self.take_cluster();
         let ops = shared.take_for_rules(|view, touched| self.compile(view, &touched));
+        if std::mem::take(&mut self.facts_changed) {
+            shared.set_facts(&self.facts);
+        }
         let waiting = self.retry_at.is_some();
         match ops {
             // A new view may be what mends a refused one: it doesn't wait for the retry.
@@ -262,11 +241,32 @@ impl<P: Plane> Reconcile<P> {
         let cluster = self.shared.cluster();
         if ClusterFacts::from(&self.facts) != cluster {
             self.known &= self.desired.is_none();
+            self.facts_changed = true;
             let facts = self.desired.iter_mut().map(|desired| &mut desired.facts).chain([&mut self.facts]);
             for facts in facts {
                 facts.service_cidrs.clone_from(&cluster.service_cidrs);
                 facts.servers.clone_from(&cluster.servers);
             }
+        }
+    }
+
+    /// Takes the host's newest facts, and returns the rules that they invalidate.
+    fn take_host(&mut self, view: &NodeView, touched: &Touched) -> Invalidated {
+        let Some(host) = &mut self.host else { return Invalidated::Nothing };
+        let invalidated = host.update_facts(view, touched, &mut self.facts);
+        if invalidated != Invalidated::Nothing {
+            self.facts_changed = true;
+            self.desired.iter_mut().for_each(|desired| desired.facts = self.facts.clone());
+            // The fixed rules depend on the facts, and only a diff against the kernel rewrites those.
+            self.known &= invalidated != Invalidated::Everything;
+        }
+        invalidated
+    }
+
+    /// Must only be called while the kernel holds `desired`, since forwarding relies on its transit guard.
+    fn apply_host_settings(&mut self) {
+        if let (Some(host), Some(desired)) = (&mut self.host, &self.desired) {
+            host.apply(&desired.facts, Family::ALL.into_iter().filter(|family| P::uses(desired, *family)).collect());
         }
     }
 
@@ -284,14 +284,21 @@ impl<P: Plane> Reconcile<P> {
         let moved = self.revision != view.revision;
         self.revision = view.revision;
         let first = self.desired.is_none();
+        let invalidated = self.take_host(view, touched);
         let desired = self.desired.get_or_insert_with(|| Desired::empty(self.facts.clone()));
         let elsewhere = touched.nodes && compile::zone(view, &self.facts) != desired.zone;
-        let whole = first || touched.all || elsewhere;
+        let whole = first || touched.all || elsewhere || invalidated == Invalidated::Everything;
         let now = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
         let mut due = self.ramps.due(self.paced_at, now);
         self.releases.note(&touched.released, now);
         due.append(&mut self.releases.expire(now));
         self.paced_at = now;
+        if let Invalidated::Services(mut services) = invalidated {
+            due.append(&mut services);
+        }
+        if let Some(host) = &mut self.host {
+            host.note_services(view, (!whole).then_some(&touched.services), &self.facts);
+        }
         if whole {
             self.ramps.keep(|name| view.services.contains_key(name));
             self.releases.keep(|name| view.services.contains_key(name));
@@ -325,6 +332,9 @@ impl<P: Plane> Reconcile<P> {
             Round::Step(ops) => self.execute(ops),
             Round::Whole => self.whole(),
         };
+        if done.is_ok() {
+            self.apply_host_settings();
+        }
         self.report(begun, done);
     }
 
@@ -390,81 +400,18 @@ impl<P: Plane> Reconcile<P> {
             }
         }
     }
-
-    fn begin_audit(&mut self) {
-        self.audit_at = Instant::now() + self.period();
-        self.noticed = false;
-        if !self.known {
-            return;
-        }
-        self.audit = Some(Audit::begin(self.kernel.clone()));
-    }
-
-    /// Compares what was read beside the loop, which copies what it shares: comparing takes long, and a change must not wait.
-    /// `false`: so much has changed meanwhile that it must be read again.
-    fn compare(&mut self, observed: P::Observed, audit: Audit<P>) -> bool {
-        let fits = self.known && audit.since.len() < OVERTAKEN;
-        self.audit = self.desired.as_ref().filter(|_| fits).map(|desired| audit.compare(observed, desired.clone()));
-        self.audit.is_some()
-    }
-
-    /// An audit has read the kernel, or compared it.
-    fn judge(&mut self, read: Result<Read<P>, KernelError>) {
-        let Some(audit) = self.audit.take() else {
-            return;
-        };
-        let begun = audit.begun;
-        let mut next = self.period();
-        let failure = read.as_ref().err().map(ToString::to_string);
-        let is_news = failure != self.unreadable;
-        self.unreadable = failure;
-        match read {
-            Ok(Read::Whole(observed)) => {
-                if self.compare(observed, audit) {
-                    return;
-                }
-                self.noticed = true;
-            }
-            Ok(Read::Same) => {}
-            Ok(Read::Differs(observed)) => self.repair(observed, &audit.since),
-            Err(error) => {
-                if is_news {
-                    tracing::error!(%error, "the kernel's rules can't be read back, so drift isn't repaired");
-                }
-                // It may have told of what is still to be found.
-                next = self.audit_every;
-            }
-        }
-        let cost = begun.elapsed();
-        self.rest_until = self.readings.spend(cost, rest(cost), Instant::now().into()).into();
-        let wait = if self.noticed { NOTICE_AFTER } else { next };
-        self.audit_at = self.rest_until.max(Instant::now() + wait);
-    }
-
-    /// What differs is drift.
-    fn repair(&mut self, mut observed: P::Observed, since: &[P::Op]) {
-        let Some(desired) = self.desired.as_ref().filter(|_| self.known && since.len() < OVERTAKEN) else {
-            self.noticed = true;
-            return;
-        };
-        P::replay(&mut observed, since);
-        let ops = P::diff(&observed, desired, Style::Edit);
-        if ops.is_empty() {
-            return;
-        }
-        let (names, count) = name_drift::<P>(&ops);
-        let begun = Instant::now();
-        let done = self.execute(ops);
-        if done.is_ok() && count > 0 {
-            self.drifts.note(names, count);
-        }
-        self.report(begun, done);
-    }
 }
 
 async fn told(noticed: &mut Option<mpsc::Receiver<()>>) -> Option<()> {
     match noticed {
         Some(noticed) => noticed.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn host_changed(host: &mut Option<Manager>) {
+    match host {
+        Some(host) => host.changed().await,
         None => std::future::pending().await,
     }
 }

@@ -23,6 +23,8 @@ pub struct Shared {
 struct Inner {
     view: NodeView,
     cluster: ClusterFacts,
+    /// The facts of the current rules; `None` while they are those of the start.
+    facts: Option<NodeFacts>,
     /// What the reconciler hasn't looked at.
     for_rules: Touched,
     /// What the probes haven't looked at.
@@ -61,6 +63,7 @@ impl Shared {
         let inner = Inner {
             view,
             cluster,
+            facts: None,
             for_rules: all.clone(),
             for_probes: all.clone(),
             for_checks: all,
@@ -116,6 +119,17 @@ impl Shared {
             drop(inner);
             self.version.send_modify(|version| *version += 1);
         }
+    }
+
+    /// The facts that the current rules were compiled with, once they differ from those at the start.
+    #[must_use]
+    pub fn facts(&self) -> Option<NodeFacts> {
+        self.lock().facts.clone()
+    }
+
+    /// Publishes the facts that rules are compiled with.
+    pub fn set_facts(&self, facts: &NodeFacts) {
+        self.lock().facts = Some(facts.clone());
     }
 
     /// Wakes whom the view concerns. The answer numbers the announcements.

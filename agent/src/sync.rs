@@ -4,6 +4,8 @@
 //! after it is in the state directory and the kernel serves it; a view that doesn't fold is dropped and asked for anew,
 //! while the kernel keeps what it has.
 
+mod line;
+
 use crate::book::Book;
 use crate::certificate::{Certificate, NoCertificate};
 use crate::dataplane::Dataplane;
@@ -16,21 +18,21 @@ use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation::aside;
 use fairlead_proto::tls::{SERVER_NAME, Transport};
-use fairlead_proto::trace;
 use fairlead_proto::v1::node_sync_client::NodeSyncClient;
 use fairlead_proto::v1::{
-    AgentMessage, Applied, DataplaneAnswer, DataplaneQuery, Failed, Heartbeat, Hello, NodeDelta, PodStatusReport,
-    ServerMessage, Welcome, agent_message, server_message,
+    DataplaneAnswer, DataplaneQuery, Heartbeat, Hello, HostReport, NodeDelta, PodStatusReport, ServerMessage, Welcome,
+    agent_message, server_message,
 };
 use fairlead_proto::view::FoldError;
+use line::Line;
 use rand::Rng as _;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
-use tracing::Span;
 
 /// After so many attempts in vain the certificate is doubted.
 const IN_VAIN: u32 = 4;
@@ -82,6 +84,9 @@ pub enum StreamEnd {
     /// The view is broken.
     #[error("{0}; asking for the whole view")]
     Fold(#[from] FoldError),
+    /// The node must introduce itself with its new address.
+    #[error("the node's address changed")]
+    AddressChanged,
     /// A step that never ends.
     #[error("a step of more than {PARTS} parts")]
     Endless,
@@ -111,6 +116,9 @@ pub struct Sync {
     /// Where others find the stream's connection, while there is one.
     channel: watch::Sender<Option<Channel>>,
     standing: Arc<Standing>,
+    /// The node's primary address, if it can change, and the host's conditions.
+    node_ip: watch::Receiver<IpAddr>,
+    host: watch::Receiver<HostReport>,
     /// The view could be saved when that was last tried.
     saves: bool,
 }
@@ -137,6 +145,8 @@ impl Sync {
             report: Arc::default(),
             channel: watch::Sender::new(None),
             standing: Arc::default(),
+            node_ip: watch::channel(IpAddr::from([0; 4])).1,
+            host: watch::channel(HostReport::default()).1,
             saves: true,
         }
     }
@@ -153,6 +163,23 @@ impl Sync {
     pub fn tells(mut self, standing: Arc<Standing>) -> Self {
         self.standing = standing;
         self
+    }
+
+    /// Reconnects when the node's address changes, and sends the host's report.
+    #[must_use]
+    pub fn with_host(mut self, node_ip: watch::Receiver<IpAddr>, report: watch::Receiver<HostReport>) -> Self {
+        (self.node_ip, self.host) = (node_ip, report);
+        self
+    }
+
+    /// Puts the node's current address into the Hello.
+    fn take_node_ip(&mut self) {
+        let (new, hello) = (*self.node_ip.borrow_and_update(), &mut self.greeting.hello);
+        let Some(old) = hello.node_ips.first_mut().map(|ip| std::mem::replace(ip, new.to_string())) else { return };
+        if let Some(metrics) = hello.metrics_address.parse::<SocketAddr>().ok().filter(|at| at.ip().to_string() == old)
+        {
+            hello.metrics_address = SocketAddr::new(new, metrics.port()).to_string();
+        }
     }
 
     /// The book that pods are reported from.
@@ -221,9 +248,12 @@ impl Sync {
         let transport = self.certificate.transport(server).await?;
         let channel = connect(server, &transport, &self.greeting.hello).await?;
         let (outbound, messages) = mpsc::channel(OUTBOUND);
+        if self.node_ip.has_changed().unwrap_or(false) {
+            self.take_node_ip();
+        }
         let (have, digest) = self.shared.have();
         let hello = Hello { cluster_id: self.cluster.cluster_id.clone(), have, digest, ..self.greeting.hello.clone() };
-        let mut line = Line { outbound, owed: None, failed: None, traced: Vec::new() };
+        let mut line = Line::new(outbound);
         line.send(agent_message::Kind::Hello(hello)).await?;
         let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE);
         let answer = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))).await;
@@ -236,6 +266,7 @@ impl Sync {
         self.report.again();
         self.channel.send_replace(Some(channel));
         self.progress.mark_changed();
+        self.host.mark_changed();
         loop {
             tokio::select! {
                 message = inbound.message() => {
@@ -258,6 +289,17 @@ impl Sync {
                     let pods = self.book.take(REPORT_PODS);
                     if !pods.is_empty() {
                         line.send(agent_message::Kind::PodStatus(PodStatusReport { pods })).await?;
+                    }
+                }
+                Ok(()) = self.node_ip.changed() => {
+                    self.take_node_ip();
+                    return Err(StreamEnd::AddressChanged);
+                }
+                Ok(()) = self.host.changed() => {
+                    let report = self.host.borrow_and_update().clone();
+                    // Empty until the host has been examined; the servers keep the last run's report until then.
+                    if !report.conditions.is_empty() {
+                        line.send(agent_message::Kind::Host(report)).await?;
                     }
                 }
                 Some(answer) = answered.recv() => line.send(agent_message::Kind::Dataplane(answer)).await?,
@@ -367,68 +409,6 @@ impl Sync {
         };
         let dataplane = self.dataplane.clone();
         aside(move || permit.send(dataplane.answer(&query)));
-    }
-}
-
-/// The way up to the server.
-struct Line {
-    outbound: mpsc::Sender<AgentMessage>,
-    /// Version of the shared view that the server waits to see acknowledged.
-    owed: Option<u64>,
-    /// What was last said to have failed.
-    failed: Option<(u64, String)>,
-    /// Spans of what is being programmed.
-    traced: Vec<Span>,
-}
-
-impl Line {
-    /// Begins a span for each traced change in a step, which ends with its acknowledgement. The view doesn't keep them.
-    fn trace(&mut self, parts: &mut [NodeDelta], node: &str) {
-        let Some(last) = parts.last_mut() else { return };
-        let contexts = std::mem::take(&mut last.traceparents);
-        if !trace::is_on() {
-            return;
-        }
-        let begin = |context: &String| {
-            let span = tracing::info_span!(
-                target: trace::TARGET, parent: None, "node.program", otel.kind = "consumer", node,
-                revision = last.to, kernel_us = tracing::field::Empty
-            );
-            trace::child(span, context)
-        };
-        self.traced = contexts.iter().take(trace::MOST).map(begin).collect();
-    }
-
-    async fn send(&mut self, kind: agent_message::Kind) -> Result<(), StreamEnd> {
-        self.outbound.send(AgentMessage { kind: Some(kind) }).await.map_err(|_| StreamEnd::Closed)
-    }
-
-    /// Says what the kernel serves, or refuses, if the server waits for it or believes otherwise.
-    async fn acknowledge(&mut self, progress: &Progress) -> Result<(), StreamEnd> {
-        if let Some((revision, error)) = &progress.failed {
-            if self.failed != progress.failed {
-                self.failed.clone_from(&progress.failed);
-                self.owed = Some(self.owed.unwrap_or(progress.version));
-                let failed = Failed { revision: *revision, error: error.clone() };
-                return self.send(agent_message::Kind::Failed(failed)).await;
-            }
-            return Ok(());
-        }
-        if self.owed.is_none_or(|owed| progress.version < owed) {
-            return Ok(());
-        }
-        self.owed = None;
-        self.failed = None;
-        let took_us = u64::try_from(progress.took.as_micros()).unwrap_or(u64::MAX);
-        let acknowledging = |span: &Span| {
-            span.record("kernel_us", took_us);
-            let revision = progress.applied;
-            tracing::info_span!(target: trace::TARGET, parent: span, "node.acknowledge", revision)
-        };
-        // Both end when the word is on its way.
-        let traced = std::mem::take(&mut self.traced);
-        let _acknowledging: Vec<Span> = traced.iter().map(acknowledging).collect();
-        self.send(agent_message::Kind::Applied(Applied { revision: progress.applied, took_us })).await
     }
 }
 

@@ -5,7 +5,7 @@ use crate::server::host_name;
 use crate::telemetry::{LogFormat, Settings};
 use crate::{settings, signals, systemd, telemetry};
 use anyhow::Context as _;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::workload::Settings as WorkloadSettings;
 use fairlead_agent::workload::containers::Sockets;
 use fairlead_agent::workload::hold::{self, Turn};
@@ -55,6 +55,12 @@ pub struct AgentArgs {
     /// Masquerade all traffic to ClusterIPs
     #[arg(long, env = "FAIRLEAD_MASQUERADE_ALL")]
     masquerade_all: bool,
+    /// Accept Service traffic ahead of the host's iptables rules (Docker, ufw) [default: auto]
+    #[arg(long, env = "FAIRLEAD_HOST_FIREWALL")]
+    host_firewall: Option<HostChanges>,
+    /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
+    #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
+    host_network: Option<HostChanges>,
     /// Seconds between lease renewals [default: 10]
     #[arg(long, env = "FAIRLEAD_RENEW_SECONDS")]
     renew_seconds: Option<u32>,
@@ -96,6 +102,16 @@ pub struct AgentArgs {
     /// Speak plaintext (in the file only)
     #[arg(skip)]
     insecure: bool,
+}
+
+/// Whether the agent changes a part of the host's configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum HostChanges {
+    /// Change it where Service traffic needs that
+    Auto,
+    /// Only report it in the node's conditions
+    Off,
 }
 
 #[derive(Subcommand)]
@@ -229,6 +245,8 @@ fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Resul
         cluster_cidrs: args.cluster_cidr.or(file.cluster_cidr).iter().flat_map(Cidrs::iter).collect(),
         pod_cidrs: args.pod_cidr.or(file.pod_cidr).iter().flat_map(Cidrs::iter).collect(),
         masquerade_all: args.masquerade_all || file.masquerade_all,
+        manage_firewall: args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off),
+        manage_network: args.host_network.or(file.host_network) != Some(HostChanges::Off),
         workloads: Some(WorkloadSettings {
             dir: args.workloads_dir.or(file.workloads_dir),
             systemd: bus(args.systemd.or(file.systemd)),

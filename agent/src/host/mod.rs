@@ -1,33 +1,169 @@
 //! The host around the data plane: its addresses, routes, forwarding settings and firewall.
+//!
+//! `watch` follows the network, and [`Manager`] turns it into facts for the rules and applies `settings`. `firewall` keeps
+//! Service traffic accepted and finds the rules that still block it. Both publish `conditions`.
+//!
+//! INVARIANT: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every change.
 
+pub mod conditions;
+pub mod facts;
+pub mod firewall;
+pub mod forwarding;
+mod manager;
 pub mod network;
 pub mod overlap;
+mod record;
+pub mod routes;
+pub mod ruleset;
+mod settings;
+pub mod usage;
+mod watch;
 
-use crate::kernel::linux::RouteSocket;
-use fairlead_proto::v1::HostNetwork;
+pub use manager::{Invalidated, Manager};
+
+use crate::kernel::KernelError;
+use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
+use crate::plan::published::PublishedPort;
+use crate::tasks::Tasks;
+use crate::{AgentError, Config, modes};
+use conditions::Reporter;
+use fairlead_proto::model::workload::Source;
+use fairlead_proto::v1::{HostNetwork, HostReport};
+use firewall::Firewall;
 use ipnet::IpNet;
-use std::io::{self, Read as _};
+use manager::{Inputs, Outputs};
+use record::Record;
+use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use tokio::sync::watch as channel;
+use tokio_util::sync::CancellationToken;
+use watch::ServerNames;
 
-/// The second file lists the upstream servers where the first points to systemd-resolved.
-const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-/// Bytes read of each of these files.
-const MAX_RESOLVER_FILE: u64 = 64 * 1024;
+/// Published ports by container engine.
+pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
+
+/// The agent's settings that concern the host.
+#[derive(Clone, Debug)]
+pub struct Options {
+    namespace: Option<PathBuf>,
+    state_dir: PathBuf,
+    chain_prefix: String,
+    manage_firewall: bool,
+    manage_network: bool,
+    is_ipvs: bool,
+    follows_node_ip: bool,
+    other_node_ip: Option<IpAddr>,
+}
+
+/// The host's connections to the agent's other tasks.
+pub struct Host {
+    /// For the reconcile loop; `None` in dry-run mode.
+    pub manager: Option<Manager>,
+    /// The node's primary address.
+    pub node_ip: channel::Receiver<IpAddr>,
+    /// The report for the servers.
+    pub report: channel::Receiver<HostReport>,
+    /// Where the container engines' published ports go.
+    pub published: channel::Sender<PublishedBySource>,
+}
+
+impl Host {
+    /// A host that is neither examined nor changed.
+    #[must_use]
+    pub fn unmanaged(node_ip: IpAddr) -> Self {
+        let (node_ip, report) = (channel::channel(node_ip).1, Reporter::default().subscribe());
+        Self { manager: None, node_ip, report, published: channel::Sender::default() }
+    }
+
+    /// Starts following the host, and opens its firewall for Service traffic.
+    ///
+    /// # Errors
+    /// The host's network cannot be read.
+    pub async fn start(
+        config: &Config,
+        is_ipvs: bool,
+        node_ip: IpAddr,
+        (tasks, cancel): (&mut Tasks, &CancellationToken),
+    ) -> Result<Self, AgentError> {
+        let options = Options {
+            namespace: config.netns.clone(),
+            state_dir: config.state_dir.clone(),
+            chain_prefix: config.chain_prefix.clone(),
+            manage_firewall: config.manage_firewall,
+            manage_network: config.manage_network,
+            is_ipvs,
+            follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
+            other_node_ip: config.other_node_ip,
+        };
+        // IPVS mode enables forwarding for a pod network, which has to be routed in any case.
+        let routes_pods = is_ipvs && !(config.pod_cidrs.is_empty() && config.cluster_cidrs.is_empty());
+        let (namespace, enables_forwarding) = (options.namespace.clone(), routes_pods && options.manage_network);
+        let network = modes::blocking(move || {
+            let started = in_namespace(namespace.as_deref(), || {
+                if enables_forwarding && let Err(error) = sysctl::write("ipv4/ip_forward", 1) {
+                    tracing::warn!(%error, "cannot enable forwarding for the pod network");
+                }
+                watch::follow_network()
+            });
+            Ok(started?.map_err(|source| failed("reading addresses and routes", source))?)
+        });
+        let (network, names) = (network.await?, ServerNames::resolve(&config.servers).await);
+        let record = Record::load(&options.state_dir);
+        let saved = |source: Source| Some((source, record.published.get(source.name())?.clone()));
+        let published = channel::Sender::new(Source::ALL.into_iter().filter_map(saved).collect());
+        let discovered = channel::Sender::new(record.discovered.clone());
+        let inputs = Inputs {
+            network,
+            servers: names.subscribe(),
+            published: published.subscribe(),
+            discovered: discovered.subscribe(),
+        };
+        let reporter = Reporter::default();
+        let outputs =
+            Outputs { node_ip: channel::Sender::new(node_ip), reporter, firewall: channel::Sender::default() };
+        let firewall = Firewall::open(options.clone(), outputs.reporter.clone(), discovered).await;
+        tasks.spawn("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
+        tasks.spawn("server names", names.run(cancel.clone()));
+        let (node_ip, report) = (outputs.node_ip.subscribe(), outputs.reporter.subscribe());
+        Ok(Self { manager: Some(Manager::new(options, inputs, outputs, record)), node_ip, report, published })
+    }
+}
 
 /// Returns the networks and addresses of this host that overlap the Service ranges. Blocks, and needs no privileges.
 ///
 /// # Errors
 /// The host's addresses and routes cannot be read.
 pub fn find_overlaps(ranges: &[IpNet], servers: &[IpAddr]) -> io::Result<Vec<HostNetwork>> {
-    let network = network::Network { resolvers: read_resolvers(), ..RouteSocket::open()?.read()? };
+    let network = watch::read_network(&mut RouteSocket::open()?)?;
     Ok(overlap::find(&network, ranges, servers).iter().map(HostNetwork::from).collect())
 }
 
-fn read_resolvers() -> Vec<IpAddr> {
-    let read = |path: &&str| {
-        let mut bytes = Vec::new();
-        std::fs::File::open(path).ok()?.take(MAX_RESOLVER_FILE).read_to_end(&mut bytes).ok()?;
-        Some(network::parse_resolvers(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}')))
-    };
-    RESOLVER_FILES.iter().filter_map(read).flatten().collect()
+/// Records the IPVS sysctls that are about to be changed, so that [`clean`] can restore them. Blocks.
+pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
+    let mut record = Record::load(state_dir);
+    for finding in preflight(namespace).unwrap_or_default().iter().filter(|finding| !finding.is_good()) {
+        let path = finding.name.trim_start_matches("net.").replace('.', "/");
+        if let Some(value) = finding.found.as_ref().and_then(|value| value.parse().ok()) {
+            record.ipvs_sysctls.entry(path).or_insert(value);
+        }
+    }
+    if let Err(error) = record.save(state_dir) {
+        tracing::warn!(%error, "cannot record the changed host settings");
+    }
+}
+
+/// Undoes the host settings and removes the accept chain. Blocks. Call it before the transit guard is removed.
+///
+/// # Errors
+/// The first change that fails.
+pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
+    let undone = settings::undo(Record::load(state_dir)).and_then(|()| Record::remove(state_dir));
+    undone.map_err(|source| failed("restoring host settings", source))?;
+    firewall::remove_accept_chains()
+}
+
+fn failed(what: &str, source: io::Error) -> KernelError {
+    KernelError::Netlink { what: what.to_owned(), source }
 }

@@ -5,6 +5,7 @@
 
 pub mod compile;
 pub mod flows;
+pub mod host;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
@@ -16,6 +17,7 @@ pub mod service;
 pub mod trace;
 
 pub use compile::{Change, Changes, Desired, Step, compile};
+pub use host::HostFacts;
 pub use iptables::{InvalidPrefix, IptablesPlane, Names};
 pub use ipvs::IpvsPlane;
 pub use nftables::NftablesPlane;
@@ -56,18 +58,23 @@ pub struct NodeFacts {
     /// Sources that are inside: the cluster's pods, or this node's. Others are masqueraded on their way to a ClusterIP.
     /// Empty = unknown, so nobody is.
     pub local_cidrs: Vec<IpNet>,
-    /// Ranges that ClusterIPs come from; an address of one that no service has is dropped. Empty = not known yet.
+    /// Ranges that ClusterIPs come from; see also [`NodeFacts::exclusive_ranges`]. Empty = not known yet.
     pub service_cidrs: Vec<IpNet>,
     /// Where the agent finds the cluster's servers: no service may take their traffic, or nothing would ever end that.
     pub servers: Vec<SocketAddr>,
     /// Masquerade everything that goes to a ClusterIP.
     pub masquerade_all: bool,
-    /// The kernel takes TCP packets outside the window for valid (`nf_conntrack_tcp_be_liberal`): then none is dropped as
-    /// invalid, as kube-proxy does.
-    pub tcp_be_liberal: bool,
+    /// The host's network.
+    pub host: HostFacts,
 }
 
 impl NodeFacts {
+    /// The Service ranges of a family that the host uses for nothing else. Unallocated addresses in them are dropped.
+    pub fn exclusive_ranges(&self, family: Family) -> impl Iterator<Item = IpNet> {
+        let ranges = self.service_cidrs.iter().copied().filter(move |range| Family::of(range.addr()) == family);
+        ranges.filter(|range| !self.host.shared_ranges.contains(range))
+    }
+
     /// The inside range of a family, if known.
     #[must_use]
     pub fn local_cidr(&self, family: Family) -> Option<IpNet> {

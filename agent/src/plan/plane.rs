@@ -4,9 +4,9 @@
 //! Laws, for every plane: executing `diff(observed, desired)` makes the kernel hold `desired`, and then `diff` is empty;
 //! the ops of a `step` lead where a `diff` would; a step costs O(changed services); nothing foreign is touched.
 
-use crate::plan::NodeFacts;
 use crate::plan::compile::{Changes, Desired};
 use crate::plan::trace::{Packet, Traced};
+use crate::plan::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::fmt;
 
@@ -45,6 +45,9 @@ pub trait Plane: Clone + fmt::Debug + PartialEq + Send + Sync + Sized + 'static 
         let _ = desired;
         Vec::new()
     }
+
+    /// True if the desired rules include the fixed rules of a family, and so its transit guard.
+    fn uses(desired: &Desired<Self>, family: Family) -> bool;
 
     /// Does to it what executing the ops does to a kernel.
     fn replay(observed: &mut Self::Observed, ops: &[Self::Op]);

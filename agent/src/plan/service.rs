@@ -64,7 +64,7 @@ pub struct PortPlan {
     pub protocol: Protocol,
     /// Port of the addresses below.
     pub port: u16,
-    /// ClusterIPs of this family.
+    /// ClusterIPs of this family, except those that conflict with the host's networks.
     pub cluster_ips: Vec<IpAddr>,
     /// External addresses of this family.
     pub external_ips: Vec<IpAddr>,
@@ -128,10 +128,11 @@ pub struct Place<'a> {
 #[must_use]
 pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Family)) -> Vec<PortPlan> {
     let item = &service.item();
-    let cluster_ips = addresses(&item.cluster_ips, family);
+    let mut cluster_ips = addresses(&item.cluster_ips, family);
     if cluster_ips.is_empty() {
         return Vec::new();
     }
+    cluster_ips.retain(|ip| !facts.host.conflicts_with(*ip, serves_dns(item)));
     let place = Place { node: &facts.node_name, zone };
     let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
     let mut ports = Vec::new();
@@ -158,10 +159,16 @@ pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Fa
             kept: Vec::new(),
             has_endpoints: false,
         };
-        choose(&mut plan, &backends(&endpoints, port, family), (place, &item.traffic_distribution));
+        choose(&mut plan, &backends(&endpoints, port, facts, family), (place, &item.traffic_distribution));
         ports.push(plan);
     }
     ports
+}
+
+/// True if a Service has the DNS port, so that a host may name its ClusterIP as a resolver.
+#[must_use]
+pub fn serves_dns(item: &ServiceItem) -> bool {
+    item.ports.iter().any(|port| port.port == 53)
 }
 
 /// `namespace/name`, with `:port` for a named port.
@@ -174,8 +181,13 @@ pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
     }
 }
 
-/// Endpoints that serve a port, by address: sorted, each once.
-fn backends<'a>(endpoints: &'a [Endpoint], port: &ServicePort, family: Family) -> BTreeMap<SocketAddr, &'a Endpoint> {
+/// Endpoints that serve a port, by address: sorted, each once. A published port of this host is replaced by its container.
+fn backends<'a>(
+    endpoints: &'a [Endpoint],
+    port: &ServicePort,
+    facts: &NodeFacts,
+    family: Family,
+) -> BTreeMap<SocketAddr, &'a Endpoint> {
     let protocol = Protocol::from_kubernetes(&port.protocol);
     let mut found: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
     for endpoint in endpoints {
@@ -191,8 +203,11 @@ fn backends<'a>(endpoints: &'a [Endpoint], port: &ServicePort, family: Family) -
         let Some(target) = serves.and_then(|one| number(one.port)).filter(|_| Family::of(address) == family) else {
             continue;
         };
+        let address = SocketAddr::new(address, target);
+        let container =
+            protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
         // Two pods at one address and port (host network): the one that may take traffic decides.
-        let slot = found.entry(SocketAddr::new(address, target)).or_insert(endpoint);
+        let slot = found.entry(container.unwrap_or(address)).or_insert(endpoint);
         if rank(endpoint) > rank(slot) {
             *slot = endpoint;
         }

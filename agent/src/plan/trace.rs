@@ -9,7 +9,10 @@ use crate::plan::service::Protocol;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// First packet of a connection.
+/// The effect of the rule that sets [`crate::plan::host::SERVICE_FLOW_MARK`].
+pub const MARKS_SERVICE_FLOW: &str = "marks the connection as Service traffic";
+
+/// First packet of a connection. It is taken to enter by a guarded interface and to leave by another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
     /// Where it comes from; an address of the node: made on the node.

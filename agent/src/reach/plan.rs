@@ -372,7 +372,7 @@ mod tests {
             service_cidrs: Vec::new(),
             servers: Vec::new(),
             masquerade_all: false,
-            tcp_be_liberal: false,
+            ..NodeFacts::default()
         }
     }
 

@@ -76,6 +76,10 @@ fn the_contract_ipvs() {
         step("the contract traced through what the kernel lists");
         let (wrong, count) = crate::common::traced::hold::<IpvsPlane>(&plane.kernel.observe().unwrap());
         assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
+        step("another network namespace uses IPVS");
+        let alone = plane.kernel.observe().unwrap();
+        let _neighbour = Programmed::<IpvsPlane>::start(Ipvs::new(Some(net.path("pod2"))), cases::node(), &services);
+        assert!(alone == plane.kernel.observe().unwrap(), "/proc/net/ip_vs omits entries then, and netlink does not");
         step("a restart");
         let before = (plane.kernel.observe().unwrap(), dump(&net));
         drop(plane);
@@ -96,7 +100,7 @@ fn the_settings_are_made_and_reported(net: &Net) {
     assert!(bad("net.ipv4.vs.conntrack = 0, not 1"), "{:?}", preflight(Some(&path)));
     kernel(net).prepare().unwrap();
     let findings = preflight(Some(&path)).unwrap();
-    assert!(findings.len() >= 6 && findings.iter().all(|finding| finding.is_good()), "{findings:?}");
+    assert!(findings.len() == 4 && findings.iter().all(|finding| finding.is_good()), "{findings:?}");
     assert_eq!(kernel(net).settings().unwrap(), [""; 0]);
     node(net, "sysctl -qw net.ipv4.vs.expire_nodest_conn=0");
     let said = kernel(net).settings().unwrap();
@@ -123,7 +127,7 @@ fn drift_is_named_and_repaired(net: &Net, plane: &Plane) {
         ("iptables -t nat -D PREROUTING -j FAIRLEAD-MARK", "rule missing in PREROUTING in nat: -j FAIRLEAD-MARK"),
         ("iptables -I INPUT -s 192.0.2.77 -j FAIRLEAD-REJECT", "rule not wanted in INPUT in filter"),
         ("ip6tables -t mangle -N FAIRLEAD-OLD", "chain FAIRLEAD-OLD in mangle (IPv6) not wanted"),
-        ("ip route del local 10.96.0.0/12 dev fairlead-ipvs table local", "local route 10.96.0.0/12 missing"),
+        ("ip route del local 10.96.1.1/32 dev fairlead-ipvs table local", "local route 10.96.1.1/32 missing"),
         ("ip route add local 10.97.0.0/16 dev fairlead-ipvs table local", "local route 10.97.0.0/16 not wanted"),
         ("ip link set fairlead-ipvs down", "device fairlead-ipvs missing or down"),
         ("ip link del fairlead-ipvs", "device fairlead-ipvs missing or down"),

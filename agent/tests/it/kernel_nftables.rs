@@ -43,7 +43,7 @@ fn everything_lists_with_nft_nftables() {
     let node = net.name("node");
     let listed = sh(&format!("ip netns exec {node} nft list ruleset"));
     assert!(listed.contains("dnat"), "{listed}");
-    for mark in ["mark set", "[invalid", "unknown"] {
+    for mark in ["meta mark", "[invalid", "unknown"] {
         assert!(!listed.contains(mark), "{mark}: {listed}");
     }
     // And what is listed can be loaded: into another namespace, byte for byte.

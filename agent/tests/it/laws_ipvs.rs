@@ -36,7 +36,6 @@ fn foreign() -> Objects {
     Objects { foreign: BTreeSet::from([at("192.0.2.1:777"), at("10.1.1.1:80")]), ..Objects::default() }
 }
 
-/// With the service range not known, there is a route an address.
 fn facts(knows_ranges: bool) -> NodeFacts {
     let facts = node();
     if knows_ranges { facts } else { NodeFacts { service_cidrs: Vec::new(), ..facts } }
@@ -78,7 +77,7 @@ proptest! {
     }
 
     #[test]
-    fn a_known_range_takes_the_place_of_its_addresses_routes(view in any_view()) {
+    fn learning_the_range_leads_to_the_same_rules_as_knowing_it(view in any_view()) {
         let (mut objects, mut desired) = programmed(&view, &facts(false));
         desired.facts = facts(true);
         bring(&mut objects, &desired);

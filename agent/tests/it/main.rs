@@ -9,6 +9,7 @@
 
 mod common;
 mod containers;
+mod host_facts;
 mod inspect;
 mod kernel_flows;
 mod kernel_iptables;

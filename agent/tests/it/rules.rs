@@ -136,14 +136,10 @@ fn without_a_known_pod_network_only_hairpins_are_masqueraded() {
 }
 
 #[test]
-fn invalid_packets_are_dropped_unless_the_kernel_is_liberal() {
-    let forward = |tcp_be_liberal| {
-        let desired = compile(&view(&[]), &NodeFacts { tcp_be_liberal, ..facts("node1") });
-        let text = restore::render(&diff(&Tables::default().observed, &desired, Style::Edit), Family::V4);
-        text.lines().filter(|line| line.starts_with("-A KUBE-FORWARD")).map(str::to_owned).collect::<Vec<_>>()
-    };
-    assert_eq!(forward(false)[0], "-A KUBE-FORWARD -m conntrack --ctstate INVALID -j DROP");
-    assert_eq!(forward(true), forward(false)[1..]);
+fn no_forwarded_packet_is_dropped_or_accepted_on_a_host_that_forwards() {
+    let desired = compile(&view(&[]), &facts("node1"));
+    let text = restore::render(&diff(&Tables::default().observed, &desired, Style::Edit), Family::V4);
+    assert!(text.contains(":KUBE-FORWARD") && !text.contains("-A KUBE-FORWARD"), "{text}");
 }
 
 #[test]

@@ -105,7 +105,7 @@ fn a_break_shows_in_ipvs() {
     assert_eq!(outcome(&trace::<IpvsPlane>(&broken, Asker::Out, to), to), ["rejected 100"]);
     let mut broken = whole.clone();
     broken.routes.clear();
-    assert_eq!(outcome(&trace::<IpvsPlane>(&broken, Asker::Out, to), to), ["unserved 100"]);
+    assert_eq!(outcome(&trace::<IpvsPlane>(&broken, Asker::Out, to), to), ["dropped 100"]);
     let mut broken = whole.clone();
     broken.families.values_mut().for_each(|tables| drop(tables.sets.remove(&fairlead_agent::plan::ipvs::Set::Served)));
     assert_eq!(outcome(&trace::<IpvsPlane>(&broken, Asker::Out, to), to), ["rejected 100"]);

@@ -69,8 +69,7 @@ class Agent:
         return self.host.run(BINARY, "agent", "cleanup", "--state-dir", self._state(), check=False)
 
     def _mode(self):
-        # Only one namespace of a kernel uses IPVS, as on a real host. With several, Linux 6.1 omits entries when it
-        # lists /proc/net/ip_vs.
+        # Profiles change only n1, so only n1 needs IPVS.
         return "iptables" if self.cluster.mode == "ipvs" and self.host.name != "n1" else self.cluster.mode
 
     def _state(self):

@@ -8,6 +8,7 @@ mod network;
 mod nftables;
 mod program;
 mod save;
+pub mod sysctl;
 mod wire;
 
 pub use conntrack::{Asked, answering};
@@ -15,4 +16,7 @@ pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Finding, Ipvs, preflight};
 pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};
 pub use nftables::Nftables;
-pub use program::{in_namespace, is_switched_on};
+pub(crate) use nftables::netlink::Watch as NftablesWatch;
+pub use program::in_namespace;
+pub(crate) use program::run;
+pub(crate) use wire::address as address_of;

@@ -227,7 +227,7 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
 }
 
 /// An IPv4 or IPv6 address, by the number of bytes.
-pub(super) fn address(bytes: &[u8]) -> Option<IpAddr> {
+pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 

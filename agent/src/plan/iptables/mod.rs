@@ -21,6 +21,7 @@ pub use rule::Rule;
 pub use service::{FamilyRules, ServiceRules, Shared};
 
 use crate::plan::compile::{Changes, Desired};
+use crate::plan::host::TransitGuard;
 use crate::plan::iptables::rule::{MASQUERADE_MARK, Net, States, Target};
 use crate::plan::plane::{Plane, Style};
 use crate::plan::service::Protocol;
@@ -90,6 +91,10 @@ impl Plane for IptablesPlane {
 
     fn strays(desired: &Desired<Self>) -> Vec<Op> {
         diff::strays(desired)
+    }
+
+    fn uses(desired: &Desired<Self>, family: Family) -> bool {
+        desired.book.uses(family)
     }
 
     fn replay(observed: &mut Observed, ops: &[Op]) {
@@ -167,7 +172,6 @@ impl fmt::Display for Space {
 #[must_use]
 pub fn fixed(space: Space, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
     let names = &facts.names;
-    let marked = Some((MASQUERADE_MARK, MASQUERADE_MARK, false));
     match space.table {
         Table::Nat => BTreeMap::from([
             (names.marker(), vec![Rule::commented("fairlead keeps the chains of this prefix")]),
@@ -175,31 +179,51 @@ pub fn fixed(space: Space, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
                 names.mark_masq(),
                 vec![Rule::default().to(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })],
             ),
-            (
-                names.postrouting(),
-                vec![
-                    Rule { mark: Some((MASQUERADE_MARK, MASQUERADE_MARK, true)), ..Rule::default() }.to(Target::Return),
-                    // Cleared, lest the packet be masqueraded again if it traverses the stack once more.
-                    Rule::default().to(Target::Mark { value: MASQUERADE_MARK, mask: 0 }),
-                    Rule::commented("kubernetes service traffic requiring SNAT").to(Target::Masquerade),
-                ],
-            ),
+            (names.postrouting(), postrouting(space.family, facts)),
         ]),
         Table::Filter => {
-            // A packet that conntrack can't place would pass with its pod's address and make the peer reset.
-            let invalid = Rule { states: Some(States { invalid: true, ..States::default() }), ..Rule::default() };
-            let mut rules = Vec::from_iter((!facts.tcp_be_liberal).then(|| invalid.to(Target::Drop)));
-            rules.push(Rule { mark: marked, ..Rule::commented("kubernetes forwarding rules") }.to(Target::Accept));
-            let known = Rule {
-                states: Some(States { related: true, established: true, ..States::default() }),
-                ..Rule::commented("kubernetes forwarding conntrack rule")
-            };
-            rules.push(known.to(Target::Accept));
             let tcp = Rule { protocol: Some(Protocol::Tcp), ..Rule::default() };
             let reject = vec![tcp.to(Target::Reset), Rule::default().to(Target::Reject)];
-            BTreeMap::from([(names.forward(), rules), (names.reject(), reject)])
+            let forward = facts.host.transit_guard(space.family).map(transit_guard).unwrap_or_default();
+            BTreeMap::from([(names.forward(), forward), (names.reject(), reject)])
         }
     }
+}
+
+fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let masquerade = |rule: Rule| Rule { service_flow: true, ..rule }.jump(&facts.names.mark_masq());
+    let within = |net| {
+        let net = Some(Net { negated: false, net });
+        Rule { source: net, destination: net, ..Rule::commented("Service traffic within a container network") }
+    };
+    let mut rules: Vec<Rule> = facts.host.container_networks(family).map(within).map(masquerade).collect();
+    if facts.host.multihomed.contains(&family) && facts.local_cidr(family).is_none() {
+        rules.push(masquerade(Rule { source_local: true, ..Rule::commented("Service traffic from this node") }));
+    }
+    // Other programs use this bit of the packet mark too; WireGuard's default mark has it.
+    let translated = |rule: Rule| Rule { states: Some(States { dnat: true, ..States::default() }), ..rule };
+    rules.extend([
+        Rule { mark: Some((MASQUERADE_MARK, MASQUERADE_MARK, true)), ..Rule::default() }.to(Target::Return),
+        // Cleared, so that the packet is not masqueraded again if it traverses the stack once more.
+        translated(Rule::default()).to(Target::Mark { value: MASQUERADE_MARK, mask: 0 }),
+        translated(Rule::commented("kubernetes service traffic requiring SNAT")).to(Target::Masquerade),
+    ]);
+    rules
+}
+
+fn transit_guard(guard: &TransitGuard) -> Vec<Rule> {
+    let known =
+        Rule { states: Some(States { related: true, established: true, ..States::default() }), ..Rule::default() };
+    let bridged =
+        |name: &String| Rule { in_interface: Some(name.as_str().into()), same_interface: true, ..Rule::default() };
+    let passing =
+        [known, Rule { service_flow: true, ..Rule::default() }].into_iter().chain(guard.bridges.iter().map(bridged));
+    let dropped = |name: Option<&str>| Rule {
+        in_interface: name.map(Into::into),
+        ..Rule::commented("forwarding is enabled for Services only")
+    };
+    let dropping = guard.dropped_interfaces().into_iter().map(|name| dropped(name).to(Target::Drop));
+    passing.map(|rule| rule.to(Target::Return)).chain(dropping).collect()
 }
 
 /// Jumps from built-in chains, in the order in which they are put at the head: the last one comes first.

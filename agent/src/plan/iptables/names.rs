@@ -91,7 +91,7 @@ impl Names {
     pub fn external_services(&self) -> String {
         self.fixed("EXTERNAL-SERVICES")
     }
-    /// Lets our traffic through a closed FORWARD.
+    /// Restricts forwarding to Service traffic, on hosts that forward nothing else.
     #[must_use]
     pub fn forward(&self) -> String {
         self.fixed("FORWARD")

@@ -1,5 +1,6 @@
 //! Reads what `iptables-save` prints. Total: a rule that ours never look like is kept as text only.
 
+use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::iptables::observed::{Line, Observed};
 use crate::plan::iptables::rule::{Net, Recent, Rule, States, Target, parse_probability};
 use crate::plan::iptables::{Names, Space};
@@ -44,7 +45,13 @@ pub fn rule(text: &str) -> Option<Rule> {
         }
         match word {
             "-j" => target(&mut rule, &mut words)?,
-            "-m" => module(words.next()?)?,
+            "-m" => match words.next()? {
+                "connmark" => {
+                    service_flow_option("--mark", &mut words)?;
+                    rule.service_flow = true;
+                }
+                name => module(name)?,
+            },
             _ => matching(&mut rule, (word, negated), &mut words)?,
         }
         negated = false;
@@ -61,6 +68,8 @@ fn matching<'a>(
     match word {
         "-s" => rule.source = Some(Net { negated, net: net(words.next()?)? }),
         "-d" => rule.destination = Some(Net { negated, net: net(words.next()?)? }),
+        "-i" => rule.in_interface = Some(words.next()?.into()),
+        "-o" => rule.same_interface = (rule.in_interface.as_deref()? == words.next()?).then_some(true)?,
         "-p" => rule.protocol = Some(protocol(words.next()?)?),
         "--comment" => rule.comment = Some(words.next()?.to_owned()),
         "--dport" => rule.destination_port = Some(words.next()?.parse().ok()?),
@@ -109,6 +118,7 @@ fn target<'a>(rule: &mut Rule, words: &mut impl Iterator<Item = &'a str>) -> Opt
             let endpoint = words.next().filter(|word| *word == "--to-destination").and_then(|_| words.next());
             Target::Dnat(endpoint?.parse().ok()?)
         }
+        "CONNMARK" => service_flow_option("--set-xmark", words).map(|()| Target::MarkServiceFlow)?,
         "MARK" => {
             let (value, mask) =
                 words.next().filter(|word| *word == "--set-xmark").and_then(|_| value_and_mask(words.next()?))?;
@@ -118,6 +128,12 @@ fn target<'a>(rule: &mut Rule, words: &mut impl Iterator<Item = &'a str>) -> Opt
     };
     // A target is a rule's last word; what follows would be an option that ours never have.
     words.next().is_none().then_some(())
+}
+
+/// Consumes `OPTION VALUE/MASK`, which must name exactly the bit of Service connections.
+fn service_flow_option<'a>(option: &str, words: &mut impl Iterator<Item = &'a str>) -> Option<()> {
+    words.next().filter(|word| *word == option)?;
+    (value_and_mask(words.next()?)? == (SERVICE_FLOW_MARK, SERVICE_FLOW_MARK)).then_some(())
 }
 
 fn module(name: &str) -> Option<()> {
@@ -149,6 +165,7 @@ fn states(text: &str) -> Option<States> {
             "NEW" => states.new = true,
             "ESTABLISHED" => states.established = true,
             "RELATED" => states.related = true,
+            "DNAT" => states.dnat = true,
             "INVALID" => states.invalid = true,
             _ => return None,
         }

@@ -119,7 +119,7 @@ impl Port<'_> {
     }
 
     fn health_check(&self, rules: &mut FamilyRules) {
-        if self.plan.health_check_node_port.is_some() {
+        if self.plan.health_check_node_port.is_some() && !self.facts.host.leave_firewall_closed {
             let text = format!("{} health check node port", self.plan.name);
             let rule = Rule {
                 protocol: Some(Protocol::Tcp),
@@ -155,7 +155,7 @@ impl Port<'_> {
         let rule = |endpoint: SocketAddr| {
             Rule::commented(&format!("{} -> {endpoint}", self.plan.name)).jump(&self.endpoint_chain(endpoint))
         };
-        let mut rules = Vec::with_capacity(endpoints.len() * 2);
+        let mut rules = vec![Rule::default().to(Target::MarkServiceFlow)];
         if let Some(seconds) = self.plan.affinity_seconds {
             rules.extend(endpoints.iter().map(|endpoint| {
                 let recent = Some(Recent::Check(self.endpoint_chain(endpoint.address), seconds));

@@ -3,6 +3,7 @@
 //! Rendered as `iptables-save` prints it, so that what we write, what we read and what a user sees is one text.
 //! INVARIANT: a rendered rule is one line; free text reaches it only through [`comment`], which keeps it harmless.
 
+use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::service::Protocol;
 use ipnet::IpNet;
 use std::fmt;
@@ -33,6 +34,8 @@ pub struct States {
     pub related: bool,
     /// Fits none.
     pub invalid: bool,
+    /// Its destination was translated.
+    pub dnat: bool,
 }
 
 /// Client affinity by xt_recent.
@@ -69,6 +72,8 @@ pub enum Target {
         /// Mask.
         mask: u32,
     },
+    /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
+    MarkServiceFlow,
     /// Source becomes this node, with a random port.
     Masquerade,
     /// Destination becomes the endpoint.
@@ -82,6 +87,12 @@ pub struct Rule {
     pub source: Option<Net>,
     /// Destination address.
     pub destination: Option<Net>,
+    /// Incoming interface.
+    pub in_interface: Option<Box<str>>,
+    /// The packet leaves by its incoming interface; needs one.
+    pub same_interface: bool,
+    /// The conntrack mark has [`SERVICE_FLOW_MARK`].
+    pub service_flow: bool,
     /// Transport protocol.
     pub protocol: Option<Protocol>,
     /// Connection state.
@@ -179,9 +190,14 @@ impl fmt::Display for Rule {
                 words.push(format!("{}{flag} {}", if *negated { "! " } else { "" }, net));
             }
         }
+        if let Some(name) = &self.in_interface {
+            words.push(format!("-i {name}"));
+            words.extend(self.same_interface.then(|| format!("-o {name}")));
+        }
         if let Some(protocol) = self.protocol {
             words.push(format!("-p {}", protocol.name()));
         }
+        words.extend(self.service_flow.then(service_flow_match));
         if let Some(states) = self.states {
             words.push(format!("-m conntrack --ctstate {}", state_list(states)));
         }
@@ -215,6 +231,18 @@ impl fmt::Display for Rule {
     }
 }
 
+/// The match for connections to a Service.
+#[must_use]
+pub fn service_flow_match() -> String {
+    format!("-m connmark --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}")
+}
+
+/// The target that marks a connection to a Service.
+#[must_use]
+pub fn service_flow_target() -> String {
+    format!("-j CONNMARK --set-xmark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}")
+}
+
 fn target_words(rule: &Rule) -> Option<String> {
     let v6 = |net: &Option<Net>| net.is_some_and(|net| net.net.addr().is_ipv6());
     Some(match &rule.target {
@@ -229,6 +257,7 @@ fn target_words(rule: &Rule) -> Option<String> {
         Target::Reset => "-j REJECT --reject-with tcp-reset".to_owned(),
         Target::Return => "-j RETURN".to_owned(),
         Target::Mark { value, mask } => format!("-j MARK --set-xmark {value:#x}/{mask:#x}"),
+        Target::MarkServiceFlow => service_flow_target(),
         Target::Masquerade => "-j MASQUERADE --random-fully".to_owned(),
         Target::Dnat(endpoint) => format!("-j DNAT --to-destination {endpoint}"),
     })
@@ -240,6 +269,7 @@ fn state_list(states: States) -> String {
         (states.new, "NEW"),
         (states.related, "RELATED"),
         (states.established, "ESTABLISHED"),
+        (states.dnat, "DNAT"),
     ];
     all.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect::<Vec<_>>().join(",")
 }

@@ -66,9 +66,14 @@ impl Shared {
 
     /// Rules that stay behind all entries.
     #[must_use]
-    pub fn tail(self, names: &Names, family: Family) -> Vec<Rule> {
+    pub fn tail(self, facts: &NodeFacts, family: Family) -> Vec<Rule> {
+        let names = &facts.names;
         if self == Self::ClusterIps {
-            return vec![Rule::commented("no service has this address").to(Target::Drop)];
+            let unallocated = |net| Rule {
+                destination: Some(Net { negated: false, net }),
+                ..Rule::commented("no service has this address")
+            };
+            return facts.exclusive_ranges(family).map(|net| unallocated(net).to(Target::Drop)).collect();
         }
         if self != Self::Services {
             return Vec::new();

@@ -8,7 +8,7 @@
 use crate::plan::iptables::observed::{Line, Observed};
 use crate::plan::iptables::rule::{Net, Recent, Rule, Target};
 use crate::plan::iptables::{Space, Table};
-use crate::plan::trace::{At, End, Journal, Packet, Traced, is_local};
+use crate::plan::trace::{At, End, Journal, MARKS_SERVICE_FLOW, Packet, Traced, is_local};
 use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -84,6 +84,7 @@ struct Walk {
     destination: SocketAddr,
     masqueraded: bool,
     mark: u32,
+    is_service_flow: bool,
     likely: f64,
 }
 
@@ -104,7 +105,13 @@ impl Tracer<'_> {
     }
 
     fn run(&mut self) {
-        let start = Walk { destination: self.packet.destination, masqueraded: false, mark: 0, likely: 1.0 };
+        let start = Walk {
+            destination: self.packet.destination,
+            masqueraded: false,
+            mark: 0,
+            is_service_flow: false,
+            likely: 1.0,
+        };
         let from_here = self.is_local(self.packet.source);
         let first = if from_here { "OUTPUT" } else { "PREROUTING" };
         let walks = self.pass(vec![start], (Table::Nat, first));
@@ -209,6 +216,7 @@ impl Tracer<'_> {
                 walk.mark = (walk.mark & !mask) ^ value;
                 ways.push((walk, stack));
             }
+            Target::MarkServiceFlow => ways.push((Walk { is_service_flow: true, ..walk }, stack)),
             // No kernel takes a loop of chains.
             Target::Jump(next) if stack.iter().any(|(chain, _)| chain == next) => {
                 self.journal.end(End::Unknown, walk.likely);
@@ -235,6 +243,7 @@ impl Tracer<'_> {
             Target::None => "remembers the client".to_owned(),
             Target::Mark { mask: 0, .. } => "clears the mark".to_owned(),
             Target::Mark { value, .. } => format!("marks it {value:#x}: to be masqueraded"),
+            Target::MarkServiceFlow => MARKS_SERVICE_FLOW.to_owned(),
             Target::Jump(next) if self.observed.has(space, next) => format!("goes into {next}"),
             Target::Jump(next) => format!("{next} is not ours: not followed"),
             Target::Return => "goes back".to_owned(),
@@ -264,7 +273,11 @@ impl Tracer<'_> {
             && port
             && mark
             && remembered
-            && rule.states.is_none_or(|states| states.new)
+            && rule
+                .states
+                .is_none_or(|states| states.new || (states.dnat && walk.destination != self.packet.destination))
+            && (!rule.service_flow || walk.is_service_flow)
+            && !rule.same_interface
             && (!rule.source_local || self.is_local(self.packet.source))
             && (!rule.destination_local || self.is_local(walk.destination.ip()))
     }

@@ -195,12 +195,10 @@ impl Askers {
     }
 }
 
-/// The route that makes an address local, unless a range does.
+/// The route that makes an address local.
 #[must_use]
-pub fn route((set, element): (Set, Element), facts: &NodeFacts) -> Option<IpNet> {
-    let local = matches!(set, Set::ClusterIps | Set::Addresses);
-    let ip = Some(element.ip()).filter(|ip| local && !facts.service_cidrs.iter().any(|net| net.contains(ip)))?;
-    Some(IpNet::from(ip))
+pub fn route((set, element): (Set, Element)) -> Option<IpNet> {
+    matches!(set, Set::ClusterIps | Set::Addresses).then(|| IpNet::from(element.ip()))
 }
 
 /// The source that a node's own traffic to its VIPs has: an address of the node, for the kernel would take the VIP.
@@ -210,7 +208,7 @@ pub fn source(family: Family, facts: &NodeFacts) -> Option<IpAddr> {
 }
 
 fn shared_ops((set, element): (Set, Element), (facts, needed): (&NodeFacts, bool), ops: &mut Vec<Op>) {
-    let route = route((set, element), facts);
+    let route = route((set, element));
     let source = source(element.family(), facts);
     if needed {
         ops.push(Op::Put { set, element, mark: 0 });

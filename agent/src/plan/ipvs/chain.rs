@@ -4,7 +4,7 @@
 //! Netfilter's order decides where a rule stands. What comes from elsewhere meets PREROUTING, INPUT, then IPVS, OUTPUT and
 //! POSTROUTING; what the node itself sends meets mangle and nat OUTPUT, then IPVS, and filter OUTPUT only if IPVS left it.
 
-use crate::plan::iptables::rule::MASQUERADE_MARK;
+use crate::plan::iptables::rule::{MASQUERADE_MARK, service_flow_match, service_flow_target};
 use crate::plan::ipvs::set::Set;
 use crate::plan::{Family, NodeFacts};
 use ipnet::IpNet;
@@ -38,8 +38,18 @@ impl Table {
 }
 
 /// A condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
+    /// Comes from there.
+    From(IpNet),
+    /// Enters by this interface.
+    Enters(String),
+    /// Enters and leaves by this bridge.
+    Bridged(String),
+    /// Belongs to a connection to a Service.
+    ServiceFlow,
+    /// IPVS did not translate it.
+    NotIpvs,
     /// Comes from elsewhere than there.
     NotFrom(IpNet),
     /// Goes there.
@@ -75,6 +85,8 @@ pub enum Target {
     Mark,
     /// Doesn't any more.
     Unmark,
+    /// Its connection is marked as one to a Service.
+    MarkServiceFlow,
     /// Its source becomes this node.
     Masquerade,
     /// Takes the mark that a set has for it.
@@ -100,6 +112,11 @@ impl Rule {
         // Writing to a String can't fail.
         for one in &self.matches {
             let _ = match one {
+                Match::From(net) => write!(text, "-s {net} "),
+                Match::Enters(name) => write!(text, "-i {name} "),
+                Match::Bridged(name) => write!(text, "-i {name} -o {name} "),
+                Match::ServiceFlow => write!(text, "{} ", service_flow_match()),
+                Match::NotIpvs => write!(text, "-m ipvs ! --ipvs "),
                 Match::NotFrom(net) => write!(text, "! -s {net} "),
                 Match::To(net) => write!(text, "-d {net} "),
                 Match::Tcp => write!(text, "-p tcp "),
@@ -119,6 +136,7 @@ impl Rule {
             Target::Reject => write!(text, "-j REJECT --reject-with icmp6-port-unreachable"),
             Target::Mark => write!(text, "-j MARK --set-xmark {MASQUERADE_MARK:#x}/{MASQUERADE_MARK:#x}"),
             Target::Unmark => write!(text, "-j MARK --set-xmark {MASQUERADE_MARK:#x}/0x0"),
+            Target::MarkServiceFlow => write!(text, "{}", service_flow_target()),
             Target::Masquerade => write!(text, "-j MASQUERADE --random-fully"),
             Target::TakeMark(set) => write!(text, "-j SET --map-set {} dst,dst --map-mark", set.name(family)),
             Target::Jump(chain) => write!(text, "-j {chain}"),
@@ -153,27 +171,27 @@ pub type Chains = BTreeMap<(Table, String), Vec<Rule>>;
 /// Our chains.
 #[must_use]
 pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
-    use Match::{In, New, NotIn, Tcp, To, Unmarked};
+    use Match::{In, New, NotIn, Tcp};
     let outside: Vec<Match> = facts.local_cidr(family).map(Match::NotFrom).into_iter().collect();
     let dropped = |drop: Match| rule(&[New, drop], Target::Drop);
     let guarded = rule(&[New, In(Set::Guarded, TO_PORT), NotIn(Set::Admitted, TO_PORT_FROM)], Target::Drop);
     let refused = |set, words| rule(&[New, In(set, words)], Target::Jump(REJECT));
     let unserved = || {
         let mut rules = vec![refused(Set::ClusterIps, TO), refused(Set::Addresses, TO)];
-        let ranges = facts.service_cidrs.iter().filter(|net| Family::of(net.addr()) == family);
-        rules.extend(ranges.map(|net| rule(&[To(*net), New], Target::Drop)));
+        rules.extend(unallocated(family, facts));
         rules
     };
     let mut input = vec![guarded.clone(), refused(Set::Refused, TO_PORT), dropped(In(Set::Dropped, TO_PORT))];
     let from_outside = [&outside[..], &[New, In(Set::OutsideDropped, TO_PORT)]].concat();
     input.push(rule(&from_outside, Target::Drop));
     // For hosts that let nothing in: what is served is IPVS' to take, health checks are the agent's.
-    input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, TO_PORT)], Target::Accept)));
+    let admit = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
+    input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, TO_PORT)], admit)));
     input.extend(unserved());
     let mut output = vec![refused(Set::Refused, TO_PORT)];
     output.extend(unserved());
 
-    let mut mark = Vec::new();
+    let mut mark = vec![rule(&[In(Set::Served, TO_PORT)], Target::MarkServiceFlow)];
     if facts.masquerade_all || !outside.is_empty() {
         // Traffic from outside to a ClusterIP may bounce off this node, so its answer must come back through it.
         let who = if facts.masquerade_all { &[][..] } else { &outside[..] };
@@ -181,30 +199,57 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     }
     mark.push(rule(&[In(Set::Masquerade, TO_PORT)], Target::Mark));
     // The node's own traffic is inside, but its address would not lead an answer back by the way it went.
-    let node = [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, TO_PORT)], Target::Mark));
+    let mut node = [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, TO_PORT)], Target::Mark)).to_vec();
+    if facts.host.multihomed.contains(&family) && outside.is_empty() {
+        node.push(rule(&[In(Set::ClusterIps, TO)], Target::Mark));
+    }
     let all = [
         ((Table::Mangle, OUTSIDE), vec![rule(&[&outside[..], &[New]].concat(), Target::TakeMark(Set::Local))]),
         ((Table::Mangle, GUARD), vec![guarded, dropped(In(Set::Dropped, TO_PORT))]),
         ((Table::Nat, MARK), mark),
-        ((Table::Nat, MARK_NODE), node.to_vec()),
-        (
-            (Table::Nat, POSTROUTING),
-            vec![
-                // A pod that reaches itself through a service must not see its own address as the source.
-                rule(&[In(Set::Hairpin, TO_PORT_FROM)], Target::Masquerade),
-                rule(&[Unmarked], Target::Return),
-                // Cleared, lest the packet be masqueraded again if it traverses the stack once more.
-                rule(&[], Target::Unmark),
-                rule(&[], Target::Masquerade),
-            ],
-        ),
+        ((Table::Nat, MARK_NODE), node),
+        ((Table::Nat, POSTROUTING), postrouting(family, facts)),
         ((Table::Filter, INPUT), input),
         ((Table::Filter, OUTPUT), output),
-        // Answers are forwarded; so are connections that another mode began.
-        ((Table::Filter, FORWARD), vec![rule(&[Match::Known], Target::Accept)]),
+        ((Table::Filter, FORWARD), forward(family, facts)),
         ((Table::Filter, REJECT), vec![rule(&[Tcp], Target::Reset), rule(&[], Target::Reject)]),
     ];
     all.into_iter().map(|((table, name), rules)| ((table, name.to_owned()), rules)).collect()
+}
+
+fn unallocated(family: Family, facts: &NodeFacts) -> impl Iterator<Item = Rule> {
+    facts.exclusive_ranges(family).map(|net| rule(&[Match::To(net), Match::New], Target::Drop))
+}
+
+fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let mut rules = vec![
+        // Other programs use the masquerade bit of the packet mark too, and a host may connect to its own endpoint directly.
+        rule(&[Match::NotIpvs], Target::Return),
+        // A pod that reaches itself through a service must not see its own address as the source.
+        rule(&[Match::In(Set::Hairpin, TO_PORT_FROM)], Target::Masquerade),
+    ];
+    let within = |net| rule(&[Match::From(net), Match::To(net)], Target::Mark);
+    rules.extend(facts.host.container_networks(family).map(within));
+    rules.extend([
+        rule(&[Match::Unmarked], Target::Return),
+        // Cleared, so that the packet is not masqueraded again if it traverses the stack once more.
+        rule(&[], Target::Unmark),
+        rule(&[], Target::Masquerade),
+    ]);
+    rules
+}
+
+fn forward(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let mut rules: Vec<Rule> = unallocated(family, facts).collect();
+    if let Some(guard) = facts.host.transit_guard(family) {
+        let passing =
+            [Match::Known, Match::ServiceFlow].into_iter().chain(guard.bridges.iter().cloned().map(Match::Bridged));
+        rules.extend(passing.map(|one| rule(&[one], Target::Return)));
+        for name in guard.dropped_interfaces() {
+            rules.push(rule(name.map(|name| Match::Enters(name.to_owned())).as_slice(), Target::Drop));
+        }
+    }
+    rules
 }
 
 /// Jumps from built-in chains to ours: each stands at the head of its chain.

@@ -22,12 +22,10 @@ pub fn wanted(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<Virtual>) -> Obje
     let mut objects = Objects { device: true, ..Objects::default() };
     for family in Family::ALL.into_iter().filter(|family| book.uses(*family)) {
         objects.families.insert(family, fixed(family, facts));
-        let ranges = facts.service_cidrs.iter().filter(|net| Family::of(net.addr()) == family);
-        objects.routes.extend(ranges.map(|net| (*net, source(family, facts))));
     }
     let taken = taken(foreign, book);
     for (set, element) in book.shared().filter(|one| !taken.contains(one)) {
-        objects.routes.extend(route((set, element), facts).map(|net| (net, source(element.family(), facts))));
+        objects.routes.extend(route((set, element)).map(|net| (net, source(element.family(), facts))));
         objects.put(set, element, 0);
     }
     for (key, frontend) in book.frontends() {

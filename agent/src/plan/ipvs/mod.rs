@@ -2,8 +2,8 @@
 //! elements, however many services there are.
 //!
 //! `rules` compiles a service, `book` knows what services share, `chain` holds the fixed rules, `diff` compares with a
-//! kernel. A VIP is local by a route for the whole service range, not by an address on a device: adding an address costs
-//! the more the more there are. Laws: those of a [`Plane`]; and a virtual server that no set of ours knows is not ours.
+//! kernel. A VIP is made local by a route, not by an address on a device: adding an address gets slower as their number
+//! grows. Laws: those of a [`Plane`]; and a virtual server that no set of ours knows is not ours.
 
 pub mod book;
 pub mod chain;
@@ -66,6 +66,10 @@ impl Plane for IpvsPlane {
 
     fn strays(desired: &Desired<Self>) -> Vec<Op> {
         diff::strays(desired)
+    }
+
+    fn uses(desired: &Desired<Self>, family: Family) -> bool {
+        desired.book.uses(family)
     }
 
     fn replay(observed: &mut Objects, ops: &[Op]) {

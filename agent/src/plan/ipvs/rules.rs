@@ -177,7 +177,9 @@ impl Compiler<'_> {
         for ip in &plan.load_balancer_ips {
             self.outside((*ip, plan.protocol, plan.port), (plan, &servers), &some);
         }
-        for ip in plan.external_ips.iter().chain(&plan.load_balancer_ips).filter(|ip| !node_ips.contains(ip)) {
+        // A local route would capture every port of the address, so another host's address gets none.
+        let is_unused = |ip: &&IpAddr| !node_ips.contains(ip) && !self.facts.host.other_hosts.contains(ip);
+        for ip in plan.external_ips.iter().chain(&plan.load_balancer_ips).filter(is_unused) {
             self.rules.shared.insert((Set::Addresses, Element::Ip(*ip)));
         }
         for ip in &node_ips {

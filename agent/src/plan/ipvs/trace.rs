@@ -8,7 +8,7 @@ use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::ipvs::chain::{self, JUMPS, Match, Rule, Table, Target};
 use crate::plan::ipvs::{Element, Objects, Server, Set, Virtual, server};
 use crate::plan::service::Protocol;
-use crate::plan::trace::{At, End, Journal, Packet, Traced, is_local};
+use crate::plan::trace::{At, End, Journal, MARKS_SERVICE_FLOW, Packet, Traced, is_local};
 use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,6 +39,7 @@ pub fn trace(observed: &Objects, facts: &NodeFacts, packets: &[Packet]) -> Vec<T
 struct Walk {
     destination: SocketAddr,
     mark: u32,
+    is_service_flow: bool,
     likely: f64,
 }
 
@@ -66,11 +67,11 @@ impl Tracer<'_> {
         let from_here = is_local(self.facts, self.packet.source);
         let by_us = self.observed.routes.keys().any(|net| net.contains(&to.ip()));
         let arrives = is_local(self.facts, to.ip()) || by_us;
-        let mut walk = Walk { destination: to, mark: 0, likely: 1.0 };
+        let mut walk = Walk { destination: to, mark: 0, is_service_flow: false, likely: 1.0 };
         let first = if from_here { "OUTPUT" } else { "PREROUTING" };
         let mut hooks = vec![(Table::Mangle, first), (Table::Nat, first)];
-        if !from_here && arrives {
-            hooks.push((Table::Filter, "INPUT"));
+        if !from_here {
+            hooks.push((Table::Filter, if arrives { "INPUT" } else { "FORWARD" }));
         }
         for hook in hooks {
             if let Verdict::End(end) = self.hook(hook, &mut walk) {
@@ -162,6 +163,7 @@ impl Tracer<'_> {
                 Target::Reset | Target::Reject => return Verdict::End(End::Rejected),
                 Target::Masquerade => return Verdict::Masquerade,
                 Target::Mark => walk.mark |= MASQUERADE_MARK,
+                Target::MarkServiceFlow => walk.is_service_flow = true,
                 Target::Unmark => walk.mark ^= MASQUERADE_MARK,
                 Target::TakeMark(_) => walk.mark = taken.unwrap_or(walk.mark),
                 Target::Jump(next) => match self.chain((table, hook, next), walk, depth - 1) {
@@ -184,11 +186,14 @@ impl Tracer<'_> {
 
     fn matches(&self, one: &Match, walk: &Walk) -> bool {
         match one {
+            Match::From(net) => net.contains(&self.packet.source),
+            Match::ServiceFlow => walk.is_service_flow,
+            Match::NotIpvs => walk.destination == self.packet.destination,
             Match::NotFrom(net) => !net.contains(&self.packet.source),
             Match::To(net) => net.contains(&walk.destination.ip()),
             Match::Tcp => self.packet.protocol == Protocol::Tcp,
-            Match::New => true,
-            Match::Known => false,
+            Match::New | Match::Enters(_) => true,
+            Match::Known | Match::Bridged(_) => false,
             Match::In(set, _) => self.is_in(*set, walk),
             Match::NotIn(set, _) => !self.is_in(*set, walk),
             Match::Unmarked => walk.mark & MASQUERADE_MARK == 0,
@@ -222,6 +227,7 @@ fn effect(target: Target, taken: Option<u32>) -> Option<String> {
         Target::Reset => "refuses it with a reset".to_owned(),
         Target::Reject => "refuses it with an ICMP error".to_owned(),
         Target::Mark => "marks it for masquerading".to_owned(),
+        Target::MarkServiceFlow => MARKS_SERVICE_FLOW.to_owned(),
         Target::Unmark => "clears the mark".to_owned(),
         Target::Masquerade => "puts the node's address in the source's place".to_owned(),
         Target::TakeMark(_) => {

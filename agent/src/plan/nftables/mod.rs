@@ -74,6 +74,10 @@ impl Plane for NftablesPlane {
         diff::strays(desired)
     }
 
+    fn uses(desired: &Desired<Self>, family: Family) -> bool {
+        desired.book.page(family).in_use
+    }
+
     fn replay(observed: &mut Observed, ops: &[Op]) {
         observed.replay(ops);
     }

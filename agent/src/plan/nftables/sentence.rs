@@ -3,6 +3,7 @@
 //! INVARIANT: a rule with a word that isn't ours is no sentence at all, so that nobody mistakes a part for the whole.
 
 use crate::plan::Family;
+use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::nftables::set::family_name;
 use crate::plan::service::Protocol;
 use ipnet::IpNet;
@@ -61,6 +62,12 @@ pub enum Phrase {
     State(String, bool),
     /// Its destination was rewritten.
     Rewritten,
+    /// The conntrack mark has the bit of Service connections, or has not.
+    ServiceFlow(bool),
+    /// The conntrack mark gets that bit.
+    MarkServiceFlow,
+    /// The packet enters by an interface, and with `true` also leaves by it.
+    Interface(bool),
     /// The scratch word has a class.
     HasClass,
     /// The source (or destination) is an address of the node, or is not.
@@ -127,6 +134,14 @@ fn phrase<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'
         ["ct", "state", "!=", state, rest @ ..] => (Phrase::State((*state).to_owned(), true), rest),
         ["ct", "state", state, rest @ ..] => (Phrase::State((*state).to_owned(), false), rest),
         ["ct", "status", "dnat", rest @ ..] => (Phrase::Rewritten, rest),
+        ["ct", "mark", "set", "ct", "mark", "|", bit, rest @ ..] if is_flow_mark(bit) => {
+            (Phrase::MarkServiceFlow, rest)
+        }
+        ["ct", "mark", "&", bit, "==", value, rest @ ..] if is_flow_mark(bit) => {
+            (Phrase::ServiceFlow(!is_flow_mark(value)), rest)
+        }
+        ["iifname", name, "oifname", same, rest @ ..] if name == same => (Phrase::Interface(true), rest),
+        ["iifname", _, rest @ ..] => (Phrase::Interface(false), rest),
         ["fib", side, "type", "!=", "local", rest @ ..] => (Phrase::Local(self::side(side)?, true), rest),
         ["fib", side, "type", "local", rest @ ..] => (Phrase::Local(self::side(side)?, false), rest),
         ["meta", "priority", "&", "fff0:0", "!=", "none", rest @ ..] => (Phrase::HasClass, rest),
@@ -150,6 +165,10 @@ fn phrase<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'
         }
         _ => return verdict(words).or_else(|| compared(family, words)),
     })
+}
+
+fn is_flow_mark(word: &str) -> bool {
+    word.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) == Some(SERVICE_FLOW_MARK)
 }
 
 fn side(word: &str) -> Option<Side> {
@@ -253,6 +272,7 @@ fn field<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Field, Rest<'a,
 mod tests {
     use super::*;
     use crate::plan::NodeFacts;
+    use crate::plan::host::{HostFacts, TransitGuard};
     use crate::plan::nftables::class::Class;
     use crate::plan::nftables::structure::{Needs, structure};
     use std::collections::BTreeSet;
@@ -272,6 +292,15 @@ mod tests {
             service_cidrs: vec!["10.96.0.0/12".parse().unwrap(), "fd00:96::/108".parse().unwrap()],
             servers: Vec::new(),
             masquerade_all,
+            host: HostFacts {
+                container_networks: vec!["172.17.0.0/16".parse().unwrap(), "fd00:17::/64".parse().unwrap()],
+                transit_guards: vec![TransitGuard {
+                    family,
+                    interfaces: Some(vec!["eth0".to_owned()]),
+                    bridges: vec!["br0".to_owned()],
+                }],
+                ..HostFacts::default()
+            },
             ..NodeFacts::default()
         };
         let tables = [false, true].map(|all| structure(family, &facts(all), &needs));

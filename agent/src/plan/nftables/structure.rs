@@ -4,12 +4,13 @@
 //! How an endpoint is chosen (nat, prerouting and output): the frontend gives a pool, the pool gives a word (its class and
 //! itself), the class gives a chain, and the chain draws a slot: (pool, slot) gives the endpoint. The word travels in
 //! `meta priority`, the one scratch that lists cleanly; the packet mark is never written. It is put back right after.
-//! A packet that reads a pool's word before a change and its slot after it finds slot 0: the second rule of each chain.
+//! A packet that reads a pool's word before a change and its slot after it finds slot 0: the last rule of each chain.
 
+use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::nftables::class::Class;
 use crate::plan::nftables::diff;
 use crate::plan::nftables::op::Op;
-use crate::plan::nftables::set::{Set, address_type, family_name};
+use crate::plan::nftables::set::{Set, family_name};
 use crate::plan::service::Protocol;
 use crate::plan::{Family, NodeFacts};
 use ipnet::IpNet;
@@ -21,6 +22,10 @@ pub const TABLE: &str = "fairlead";
 pub const PICKS: &str = "picks";
 /// Clients remembered at most, for each affinity time-out.
 pub const MOST_CLIENTS: u32 = 262_144;
+
+/// The hook priorities of destination and source NAT.
+const DSTNAT: i32 = -100;
+const SRCNAT: i32 = 100;
 
 /// The same on every node, so that a client finds its endpoint by way of any of them.
 const MAGLEV_SEED: &str = "0xf41e4d";
@@ -38,7 +43,7 @@ pub struct Needs {
     pub node_port_ranges: BTreeSet<u8>,
 }
 
-/// Sets and chains of a table: lines as `nft --terse list ruleset` prints them, without indentation.
+/// Sets and chains of a table, as lines in the syntax of `nft`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Structure {
     /// Sets and maps.
@@ -82,6 +87,38 @@ pub fn sample(family: Family) -> Vec<Op> {
     ops
 }
 
+/// The first line of a base chain.
+#[must_use]
+pub fn hook_line(kind: &str, hook: &str, priority: i32, policy: &str) -> String {
+    format!("type {kind} hook {hook} priority {priority}; policy {policy};")
+}
+
+/// Matches the connections that a `pick` chain translated.
+fn is_service_flow() -> String {
+    format!("ct mark & {SERVICE_FLOW_MARK:#010x} == {SERVICE_FLOW_MARK:#010x}")
+}
+
+/// The declaration of a set or map of Fairlead's, by its name.
+#[must_use]
+pub fn declaration(family: Family, name: &str) -> Option<Vec<String>> {
+    if name == PICKS {
+        return Some(vec!["type classid : verdict".to_owned()]);
+    }
+    if let Some(set) = Set::named(name) {
+        return Some(set.declaration(family));
+    }
+    let seconds: u32 = name.rsplit_once('-')?.1.parse().ok()?;
+    let holds_ports = client_maps(seconds).iter().position(|map| map == name)? == 1;
+    let kind = match (family, holds_ports) {
+        (Family::V4, false) => "type classid . ipv4_addr : ipv4_addr",
+        (Family::V4, true) => "type classid . ipv4_addr : inet_service",
+        (Family::V6, false) => "typeof meta priority . @nh,96,96 : ip6 daddr",
+        (Family::V6, true) => "typeof meta priority . @nh,96,96 : th dport",
+    };
+    let timeout = format!("timeout {}", duration(seconds));
+    Some(vec![kind.to_owned(), format!("size {MOST_CLIENTS}"), "flags dynamic,timeout".to_owned(), timeout])
+}
+
 /// Name of the map of a time-out's clients to endpoints' addresses, and to their ports.
 #[must_use]
 pub fn client_maps(seconds: u32) -> [String; 2] {
@@ -102,42 +139,25 @@ impl Writer<'_> {
         for set in Set::FIXED.into_iter().chain(sticky).chain(ranges).chain(node_ports) {
             sets.insert(set.name(), set.declaration(self.family));
         }
-        sets.insert(PICKS.to_owned(), vec!["type classid : verdict".to_owned()]);
-        let address = address_type(self.family);
-        for seconds in &self.needs.affinities {
-            for (name, data) in client_maps(*seconds).into_iter().zip([address, "inet_service"]) {
-                let kind = match self.family {
-                    Family::V4 => format!("type classid . {address} : {data}"),
-                    Family::V6 if data == address => "typeof meta priority . @nh,96,96 : ip6 daddr".to_owned(),
-                    Family::V6 => "typeof meta priority . @nh,96,96 : th dport".to_owned(),
-                };
-                let lines = [
-                    kind,
-                    format!("size {MOST_CLIENTS}"),
-                    "flags dynamic,timeout".to_owned(),
-                    format!("timeout {}", duration(*seconds)),
-                ];
-                sets.insert(name, lines.to_vec());
-            }
+        for name in self.needs.affinities.iter().flat_map(|seconds| client_maps(*seconds)).chain([PICKS.to_owned()]) {
+            sets.extend(declaration(self.family, &name).map(|lines| (name, lines)));
         }
     }
 
     fn fixed_chains(&self, chains: &mut BTreeMap<String, Vec<String>>) {
-        let mut base = |name: &str, hook: &str, rules: Vec<String>| {
-            let line = format!("type {hook}; policy accept;");
+        let mut base = |name: &str, (kind, hook, priority): (&str, &str, i32), rules: Vec<String>| {
+            let line = hook_line(kind, hook, priority, "accept");
             chains.insert(name.to_owned(), std::iter::once(line).chain(rules).collect());
         };
         let one = |rule: &str| vec![rule.to_owned()];
-        base("check-prerouting", "filter hook prerouting priority dstnat - 10", one("ct state new jump check"));
-        base("check-output", "filter hook output priority -110", one("ct state new jump check"));
-        base("nat-prerouting", "nat hook prerouting priority dstnat", one("jump services"));
-        base("nat-output", "nat hook output priority -100", one("jump services"));
-        base("settle-prerouting", "filter hook prerouting priority dstnat + 1", one("ct state new jump settle"));
-        base("settle-output", "filter hook output priority -99", one("ct state new jump settle"));
-        base("filter-prerouting", "filter hook prerouting priority dstnat + 10", one("jump refuse"));
-        base("filter-output", "filter hook output priority -90", one("jump refuse"));
-        base("filter-forward", "filter hook forward priority filter", one("ct state invalid drop"));
-        base("nat-postrouting", "nat hook postrouting priority srcnat", one("ct status dnat jump masquerading"));
+        for hook in ["prerouting", "output"] {
+            base(&format!("check-{hook}"), ("filter", hook, DSTNAT - 10), one("ct state new jump check"));
+            base(&format!("nat-{hook}"), ("nat", hook, DSTNAT), one("jump services"));
+            base(&format!("settle-{hook}"), ("filter", hook, DSTNAT + 1), one("ct state new jump settle"));
+            base(&format!("filter-{hook}"), ("filter", hook, DSTNAT + 10), one("jump refuse"));
+        }
+        base("filter-forward", ("filter", "forward", 0), self.transit_guard());
+        base("nat-postrouting", ("nat", "postrouting", SRCNAT), one("ct status dnat jump masquerading"));
         chains.insert("check".to_owned(), self.check());
         chains.insert("guard".to_owned(), self.guard());
         chains.insert("guard-node-ports".to_owned(), self.guard_node_ports());
@@ -245,7 +265,7 @@ impl Writer<'_> {
         let (ip, map) = (self.ip(), Set::Endpoints(class.protocol).name());
         let at = |slot: &str| format!("{protocol} dnat {ip} to meta priority & f:ffff . {slot} map @{map}");
         let drawn = |slots: u32| at(&format!("numgen random mod {slots}"));
-        let mut rules = Vec::new();
+        let mut rules = vec![format!("ct mark set ct mark | {SERVICE_FLOW_MARK:#010x}")];
         if let Some(seconds) = class.affinity {
             let key = self.client();
             let [addresses, ports] = client_maps(seconds);
@@ -260,10 +280,10 @@ impl Writer<'_> {
         rules
     }
 
-    /// Behind the choice: remembers clients, and puts the scratch back. Whatever else was translated may have any priority, but
-    /// none with a class.
+    /// Runs after the translation: remembers clients, and clears the scratch word. Other programs' connections keep their
+    /// priority.
     fn settle(&self) -> Vec<String> {
-        let mut rules = Vec::new();
+        let mut rules = vec![format!("ct mark & {SERVICE_FLOW_MARK:#010x} == 0x00000000 return")];
         for seconds in &self.needs.affinities {
             let sticky = format!(
                 "ct status dnat meta priority & fff0:0 != none meta priority & f:ffff == @{}",
@@ -291,8 +311,19 @@ impl Writer<'_> {
             format!("{node_port} @rejected-node-ports goto reject-it"),
         ];
         // An address that no service has: silence, as if there were no such host.
-        let ranges = self.facts.service_cidrs.iter().filter(|cidr| Family::of(cidr.addr()) == self.family);
-        rules.extend(ranges.map(|cidr| format!("{ip} daddr {} drop", shown(*cidr))));
+        rules.extend(self.facts.exclusive_ranges(self.family).map(|cidr| format!("{ip} daddr {} drop", shown(cidr))));
+        rules
+    }
+
+    fn transit_guard(&self) -> Vec<String> {
+        let Some(guard) = self.facts.host.transit_guard(self.family) else {
+            return Vec::new();
+        };
+        let mut rules = vec!["ct state established,related accept".to_owned(), format!("{} accept", is_service_flow())];
+        rules.extend(guard.bridges.iter().map(|name| format!("iifname \"{name}\" oifname \"{name}\" accept")));
+        let drop =
+            |name: Option<&str>| name.map_or_else(|| "drop".to_owned(), |name| format!("iifname \"{name}\" drop"));
+        rules.extend(guard.dropped_interfaces().into_iter().map(drop));
         rules
     }
 
@@ -300,10 +331,16 @@ impl Writer<'_> {
         let ip = self.ip();
         let masquerade = "masquerade fully-random";
         let mut rules = vec![format!("{ip} saddr . {ip} daddr @hairpins {masquerade}")];
+        for net in self.facts.host.container_networks(self.family).map(shown) {
+            rules.push(format!("{} {ip} saddr {net} {ip} daddr {net} {masquerade}", is_service_flow()));
+        }
         let cluster = format!("ct original {ip} daddr @cluster-ips");
         match self.facts.local_cidr(self.family) {
             _ if self.facts.masquerade_all => rules.push(format!("{cluster} {masquerade}")),
             Some(cidr) => rules.push(format!("{cluster} {ip} saddr != {} {masquerade}", shown(cidr))),
+            None if self.facts.host.multihomed.contains(&self.family) => {
+                rules.push(format!("{cluster} fib saddr type local {masquerade}"));
+            }
             None => {}
         }
         rules.push(format!("{cluster} return"));

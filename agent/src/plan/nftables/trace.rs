@@ -9,7 +9,7 @@ use crate::plan::nftables::op::element;
 use crate::plan::nftables::sentence::{Field, Phrase, Side, Verdict, read};
 use crate::plan::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set, protocol_number};
 use crate::plan::nftables::{Observed, Table};
-use crate::plan::trace::{At, End, Journal, Packet, Traced, is_local};
+use crate::plan::trace::{At, End, Journal, MARKS_SERVICE_FLOW, Packet, Traced, is_local};
 use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -112,6 +112,8 @@ struct Walk {
     destination: SocketAddr,
     rewritten: bool,
     masqueraded: bool,
+    /// The conntrack mark identifies it as a Service connection.
+    is_service_flow: bool,
     /// The scratch word.
     word: u32,
     likely: f64,
@@ -147,8 +149,14 @@ impl<'a> Tracer<'a> {
             self.journal.end(End::Unknown, 1.0);
             return;
         }
-        let start =
-            Walk { destination: self.packet.destination, rewritten: false, masqueraded: false, word: 0, likely: 1.0 };
+        let start = Walk {
+            destination: self.packet.destination,
+            rewritten: false,
+            masqueraded: false,
+            is_service_flow: false,
+            word: 0,
+            likely: 1.0,
+        };
         let from_here = self.is_local(self.packet.source);
         let walks = self.hook(vec![start], if from_here { "output" } else { "prerouting" });
         for arrives in [false, true] {
@@ -294,6 +302,11 @@ impl<'a> Tracer<'a> {
                     effects.push("the scratch word is cleared".to_owned());
                     true
                 }
+                Phrase::MarkServiceFlow => {
+                    walk.is_service_flow = true;
+                    effects.push(MARKS_SERVICE_FLOW.to_owned());
+                    true
+                }
                 Phrase::Remember(_) => {
                     effects.push("remembers the client".to_owned());
                     true
@@ -321,6 +334,8 @@ impl<'a> Tracer<'a> {
         match phrase {
             Phrase::State(state, negated) => (state == "new") != *negated,
             Phrase::Rewritten => walk.rewritten,
+            Phrase::ServiceFlow(negated) => walk.is_service_flow != *negated,
+            Phrase::Interface(bridged) => !bridged,
             Phrase::HasClass => walk.word >> CLASS_SHIFT != 0,
             Phrase::Local(side, negated) => self.is_local(address(side)) != *negated,
             Phrase::Net(side, net, negated) => net.contains(&address(side)) != *negated,

@@ -29,7 +29,7 @@ pub fn facts(node: &str) -> NodeFacts {
         service_cidrs: vec!["10.96.0.0/12".parse().unwrap(), "fd00:96::/108".parse().unwrap()],
         servers: Vec::new(),
         masquerade_all: false,
-        tcp_be_liberal: false,
+        ..NodeFacts::default()
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 6] = ["proto", "proto/testkit", "server", "agent", "cli", "jepsen"];
 
 /// Files and folders of synchronous functions without IO, clock, randomness or unordered maps.
-const PURE: [&str; 60] = [
+const PURE: [&str; 68] = [
     "jepsen/src/edn.rs",
     "jepsen/src/history.rs",
     "jepsen/src/random.rs",
@@ -51,6 +51,14 @@ const PURE: [&str; 60] = [
     "server/src/kube/table.rs",
     "server/src/kube/table",
     "server/src/kube/view.rs",
+    "agent/src/host/facts.rs",
+    "agent/src/host/firewall/accept.rs",
+    "agent/src/host/firewall/probes.rs",
+    "agent/src/host/network.rs",
+    "agent/src/host/overlap.rs",
+    "agent/src/host/routes.rs",
+    "agent/src/host/ruleset",
+    "agent/src/host/usage.rs",
     "agent/src/kernel/ipvs_model.rs",
     "agent/src/kernel/model.rs",
     "agent/src/plan",

@@ -15,16 +15,15 @@ use crate::kernel::linux::program;
 use crate::kernel::linux::wire::{Request, Wire};
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::ipvs::diff::{cleanup, idle};
-use crate::plan::ipvs::{DEVICE, Element, IpvsPlane, Objects, Op, Set, Tables, Virtual};
+use crate::plan::ipvs::{Element, IpvsPlane, Objects, Op, Set, Tables, Virtual};
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::errno::Errno;
-use nix::ifaddrs::getifaddrs;
 use rules::{ByFamily, Rules};
 pub use servers::Connection;
 use servers::Listed;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -124,23 +123,6 @@ impl Ipvs {
     pub fn clean(&self) -> Result<(), KernelError> {
         let ops = cleanup(&self.observe()?);
         if ops.is_empty() { Ok(()) } else { self.execute(&ops) }
-    }
-
-    /// The addresses that a node has: not those of its loopback, of one link only, or of our device.
-    ///
-    /// # Errors
-    /// [`KernelError`] if they can't be read.
-    pub fn addresses(&self) -> Result<Vec<IpAddr>, KernelError> {
-        let failed = |source: io::Error| KernelError::Netlink { what: "listing addresses".to_owned(), source };
-        let read = program::in_namespace(self.namespace.as_deref(), || {
-            Ok::<Vec<_>, Errno>(getifaddrs()?.filter(|one| one.interface_name != DEVICE).collect())
-        })?;
-        let sockets = read.map_err(|errno| failed(errno.into()))?.into_iter().filter_map(|one| one.address);
-        let addresses = sockets.filter_map(|address| {
-            let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-            v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
-        });
-        Ok(addresses.filter(is_reachable).collect())
     }
 
     /// True if something of ours is here, as far as names tell: a host without any of it needs no IPVS to say so.
@@ -259,6 +241,10 @@ impl Ipvs {
                     server.reals.insert(one.address, one.weight);
                 }
             }
+        }
+        for (at, server) in objects.servers.iter_mut().filter(|(_, server)| server.reals.is_empty()) {
+            let list = |sockets: &mut Sockets| servers::reals(&mut sockets.generic, sockets.family, at);
+            server.reals = self.netlink("listing real servers", list)?;
         }
         Ok(())
     }
@@ -476,14 +462,6 @@ impl Kernel<IpvsPlane> for Ipvs {
             (None, None) => Ok(()),
         }
     }
-}
-
-fn is_reachable(ip: &IpAddr) -> bool {
-    let one_link = match ip {
-        IpAddr::V4(ip) => ip.is_link_local(),
-        IpAddr::V6(ip) => ip.is_unicast_link_local(),
-    };
-    !one_link && !ip.is_loopback()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

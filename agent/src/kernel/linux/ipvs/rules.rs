@@ -4,6 +4,7 @@
 //! Reading starts two programs. Where that is slow, a look that comes again soon gets what was read last, and the next
 //! reading goes on beside it. INVARIANT: what was read before a write is never taken for what is there after it.
 
+use crate::host::firewall::accept::ACCEPT_CHAIN;
 use crate::kernel::KernelError;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
@@ -193,7 +194,7 @@ fn saved(text: &str) -> (Lines, Lines) {
             continue;
         };
         if let Some(name) = line.strip_prefix(':').and_then(|rest| rest.split(' ').next())
-            && name.starts_with(PREFIX)
+            && is_ours(name)
         {
             chains.entry((table, name.to_owned())).or_default();
         }
@@ -201,13 +202,18 @@ fn saved(text: &str) -> (Lines, Lines) {
             continue;
         };
         let key = (table, name.to_owned());
-        if name.starts_with(PREFIX) {
+        if is_ours(name) {
             chains.entry(key).or_default().push(rule.to_owned());
         } else if is_built_in(name) && leads_to_ours(rule) {
             jumps.entry(key).or_default().push(rule.to_owned());
         }
     }
     (chains, jumps)
+}
+
+/// The accept chain has the same prefix, but is maintained for all modes alike.
+fn is_ours(chain: &str) -> bool {
+    chain.starts_with(PREFIX) && chain != ACCEPT_CHAIN
 }
 
 fn is_built_in(chain: &str) -> bool {
@@ -217,7 +223,7 @@ fn is_built_in(chain: &str) -> bool {
 fn leads_to_ours(rule: &str) -> bool {
     let mut words = rule.split_ascii_whitespace().rev();
     let last = words.next().unwrap_or_default();
-    last.starts_with(PREFIX) && matches!(words.next(), Some("-j" | "-g"))
+    is_ours(last) && matches!(words.next(), Some("-j" | "-g"))
 }
 
 /// The input for one family's `iptables-restore`; empty if nothing is to be done there. Chains are made before anything

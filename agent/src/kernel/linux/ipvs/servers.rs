@@ -1,7 +1,8 @@
 //! Virtual and real servers over generic netlink (linux/ip_vs.h), of our own making: the crate named `ipvs` on crates.io is
 //! a placeholder whose constructor panics, and others lack what is needed here.
 //!
-//! Real servers are read from `/proc`: netlink lists them for one virtual server at a time.
+//! Real servers are read from `/proc`: netlink lists them for one virtual server at a time. That file can omit virtual
+//! servers while another network namespace uses IPVS (Linux 6.1), so netlink is asked for those that it lacks.
 
 use crate::kernel::linux::wire::{Request, Wire, attribute, nest, number, string, within};
 use crate::plan::Family;
@@ -22,11 +23,13 @@ const GET_SERVICE: u8 = 4;
 const NEW_REAL: u8 = 5;
 const SET_REAL: u8 = 6;
 const DELETE_REAL: u8 = 7;
+const GET_REAL: u8 = 8;
 const SERVICE: u16 = 1;
 const REAL: u16 = 2;
 /// Bytes of a generic message's own header.
 const GENERIC: usize = 4;
 const MASQUERADE: u32 = 0;
+const FORWARDING_METHOD_MASK: u32 = 7;
 
 fn generic(command: u8) -> Vec<u8> {
     vec![command, 1, 0, 0]
@@ -100,6 +103,20 @@ fn write_balance(out: &mut Vec<u8>, (family, balance): (Family, &Balance)) {
 pub(super) fn dump(wire: &mut Wire, kind: u16) -> io::Result<BTreeMap<Virtual, Server>> {
     let listed = wire.dump((kind, &generic(GET_SERVICE)))?;
     Ok(listed.iter().filter_map(|(_, body)| read(within(body.get(GENERIC..)?, SERVICE))).collect())
+}
+
+/// The real servers of one virtual server, with their weights.
+pub(super) fn reals(wire: &mut Wire, kind: u16, at: &Virtual) -> io::Result<BTreeMap<SocketAddr, u32>> {
+    let mut request = generic(GET_REAL);
+    nest(&mut request, SERVICE, |out| write_virtual(out, at));
+    let read = |(_, body): &(u16, Vec<u8>)| {
+        let real = within(body.get(GENERIC..)?, REAL);
+        let port = u16::from_be_bytes(*within(real, 2).first_chunk()?);
+        let is_masqueraded = number(within(real, 3)) & FORWARDING_METHOD_MASK == MASQUERADE;
+        let weight = if is_masqueraded { number(within(real, 4)) } else { NOT_MASQUERADED };
+        Some((SocketAddr::new(address(within(real, 1), at.family())?, port), weight))
+    };
+    Ok(wire.dump((kind, &request))?.iter().filter_map(read).collect())
 }
 
 fn read(service: &[u8]) -> Option<(Virtual, Server)> {

@@ -15,7 +15,7 @@ struct Setting {
     why: &'static str,
 }
 
-const SETTINGS: [Setting; 5] = [
+const SETTINGS: [Setting; 4] = [
     Setting { path: "ipv4/vs/conntrack", value: "1", why: "without it no client is masqueraded" },
     Setting {
         path: "ipv4/vs/expire_nodest_conn",
@@ -32,11 +32,7 @@ const SETTINGS: [Setting; 5] = [
         value: "1",
         why: "a client's port that comes again would find its old endpoint",
     },
-    Setting { path: "ipv4/ip_forward", value: "1", why: "answers of pods would not be passed on" },
 ];
-/// IPv6 forwarding is the host's own decision: with it, a host no longer learns its routes from routers.
-const REPORTED: Setting =
-    Setting { path: "ipv6/conf/all/forwarding", value: "1", why: "answers of IPv6 pods are not passed on" };
 
 /// What a host has of a setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,10 +71,10 @@ impl fmt::Display for Finding {
 /// # Errors
 /// [`KernelError::Namespace`] if the namespace can't be entered.
 pub fn preflight(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
-    in_namespace(namespace, || SETTINGS.iter().chain([&REPORTED]).map(|setting| finding(setting, &release())).collect())
+    in_namespace(namespace, || SETTINGS.iter().map(|setting| finding(setting, &release())).collect())
 }
 
-/// Those that aren't as they must be; what is the host's own decision is not among them.
+/// Those that aren't as they must be.
 pub(super) fn needed(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
     let all = || SETTINGS.iter().map(|setting| finding(setting, &release()));
     in_namespace(namespace, || all().filter(|finding| !finding.is_good()).collect())
@@ -94,7 +90,7 @@ pub(super) fn apply(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelErro
                 let _ = std::fs::write(file(setting), wanted(setting, &release));
             }
         }
-        let all = SETTINGS.iter().chain([&REPORTED]).map(|setting| finding(setting, &release));
+        let all = SETTINGS.iter().map(|setting| finding(setting, &release));
         all.filter(|finding| !finding.is_good()).collect()
     })
 }

@@ -1,6 +1,11 @@
-//! nftables of the host or of a network namespace. Elements go over netlink, from the process; the fixed rules, which
-//! change at the first start and with a new class only, are written and read back by `nft`.
+//! nftables of the host or of a network namespace. Everything is read over netlink, and elements are written over it. The
+//! fixed rules change rarely and are written with `nft`.
+//!
+//! A chain is recognized by the kernel's encoding of its rules, recorded when it was written. The text that `nft` prints
+//! stands in only for a chain that this process did not write. If that text differs from the desired one, if only in
+//! spelling, the chain is rewritten in one transaction and no state is lost.
 
+mod listing;
 pub(super) mod netlink;
 mod text;
 
@@ -12,6 +17,8 @@ use crate::plan::nftables::set::family_name;
 use crate::plan::nftables::structure::{PICKS, TABLE, client_maps, sample};
 use crate::plan::nftables::{Bytes, NftablesPlane, Observed, Op, Set, Structure, Table};
 use netlink::{Edit, Nfnl, TRANSACTION_BYTES, Watch};
+use nix::errno::Errno;
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -26,6 +33,9 @@ const PURGES: usize = 8;
 /// From a change that was heard of to the next look at what came; the socket holds some thousands.
 const LISTEN_EVERY: Duration = Duration::from_millis(100);
 
+/// How a kernel without nftables answers.
+const UNSUPPORTED: [Errno; 4] = [Errno::EINVAL, Errno::EOPNOTSUPP, Errno::EPROTONOSUPPORT, Errno::EAFNOSUPPORT];
+
 /// The packet filter.
 pub struct Nftables {
     namespace: Option<PathBuf>,
@@ -35,14 +45,14 @@ pub struct Nftables {
     port: Arc<AtomicU32>,
     /// Reads beside it, so that no change waits for a long reading.
     reader: Mutex<Option<Nfnl>>,
-    /// Sets and chains that we wrote, as this `nft` lists them, and as we wrote them.
-    spellings: Mutex<BTreeMap<(Family, String), Spelling>>,
+    /// The text of each chain's rules, with the encoding that it belongs to.
+    known_chains: Mutex<BTreeMap<(Family, String), KnownChain>>,
     forgetter: Forgetter,
 }
 
-struct Spelling {
-    written: Vec<String>,
-    listed: Vec<String>,
+struct KnownChain {
+    encoded: listing::Rules,
+    rules: Vec<String>,
 }
 
 impl Nftables {
@@ -54,7 +64,7 @@ impl Nftables {
             socket: Mutex::default(),
             port: Arc::default(),
             reader: Mutex::default(),
-            spellings: Mutex::default(),
+            known_chains: Mutex::default(),
             forgetter: Forgetter::default(),
         }
     }
@@ -75,8 +85,33 @@ impl Nftables {
     /// # Errors
     /// [`KernelError`] if they can't be read.
     pub fn families(&self) -> Result<Vec<Family>, KernelError> {
-        let ruleset = self.ruleset()?;
-        Ok(Family::ALL.into_iter().filter(|family| text::listed(&ruleset, *family).is_some()).collect())
+        self.families_with(TABLE)
+    }
+
+    /// Families that have a table of this name. A kernel without nftables has none.
+    ///
+    /// # Errors
+    /// [`KernelError`] if they can't be read.
+    pub fn families_with(&self, table: &str) -> Result<Vec<Family>, KernelError> {
+        let mut families = Vec::new();
+        for family in Family::ALL {
+            match self.over((&self.reader, None), |socket| listing::tables(socket, family)) {
+                Ok(tables) => families.extend(tables.iter().any(|name| name == table).then_some(family)),
+                Err(error) if UNSUPPORTED.iter().any(|errno| error.raw_os_error() == Some(*errno as i32)) => {}
+                Err(source) => return Err(KernelError::Netlink { what: "listing tables".to_owned(), source }),
+            }
+        }
+        Ok(families)
+    }
+
+    /// True if the kernel has nftables.
+    #[must_use]
+    pub fn is_supported(&self) -> bool {
+        self.read("listing tables", |socket| listing::tables(socket, Family::V4)).is_ok()
+    }
+
+    fn read<T>(&self, what: &str, work: impl FnOnce(&mut Nfnl) -> io::Result<T>) -> Result<T, KernelError> {
+        self.over((&self.reader, None), work).map_err(|source| KernelError::Netlink { what: what.to_owned(), source })
     }
 
     fn nft(&self, arguments: &[&str], input: &str) -> Result<String, KernelError> {
@@ -210,7 +245,7 @@ impl Nftables {
                 let edit = Edit { set, key: &client.key, data: &[], remove: true };
                 match self.netlink(|socket| socket.commit(family, &[edit])) {
                     // It timed out meanwhile.
-                    Err(error) if error.raw_os_error() == Some(nix::errno::Errno::ENOENT as i32) => {}
+                    Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
                     done => done.map_err(|source| failed(family, &[edit], source))?,
                 }
             }
@@ -218,25 +253,54 @@ impl Nftables {
         Ok(count)
     }
 
-    /// Notes how this `nft` spells what was just written.
-    fn note_spellings(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let mut listed: BTreeMap<Family, Structure> = BTreeMap::new();
+    /// Records the kernel's encoding of the chains that were just written.
+    fn record_chains(&self, ops: &[Op]) -> Result<(), KernelError> {
+        let mut listed = BTreeMap::new();
         for op in ops {
-            let (Op::Chain { family, name, lines } | Op::Declare { family, name, lines }) = op else {
+            let Op::Chain { family, name, lines } = op else {
                 continue;
             };
-            if listed.is_empty() {
-                let ruleset = self.ruleset()?;
-                let read = |family| (family, text::listed(&ruleset, family).unwrap_or_default());
-                listed.extend(Family::ALL.map(read));
+            if !listed.contains_key(family) {
+                let chains = self.netlink(|socket| listing::chains(socket, *family));
+                let what = "listing chains".to_owned();
+                listed.insert(*family, chains.map_err(|source| KernelError::Netlink { what, source })?);
             }
-            let structure = &listed[family];
-            if let Some(listed) = structure.chains.get(name).or_else(|| structure.sets.get(name)) {
-                let spelling = Spelling { written: lines.clone(), listed: listed.clone() };
-                lock(&self.spellings).insert((*family, name.clone()), spelling);
+            let rules = text::rules(lines);
+            let chain = listed.get_mut(family).and_then(|chains| chains.remove(name));
+            if let Some(chain) = chain.filter(|chain| chain.rules.len() == rules.len()) {
+                let known = KnownChain { encoded: chain.rules, rules: rules.to_vec() };
+                lock(&self.known_chains).insert((*family, name.clone()), known);
             }
         }
         Ok(())
+    }
+
+    /// Reads sets and chains. `printed` is called only if a chain is not known by its encoding.
+    fn observe_structure(
+        &self,
+        family: Family,
+        printed: impl FnOnce() -> Option<Structure>,
+    ) -> Result<Structure, KernelError> {
+        let printed = LazyCell::new(|| printed().unwrap_or_default());
+        let sets = self.read("listing sets", |socket| listing::sets(socket, family))?;
+        let mut structure = Structure { sets, ..Structure::default() };
+        for (name, chain) in self.read("listing chains", |socket| listing::chains(socket, family))? {
+            let key = (family, name.clone());
+            let is_same = |known: &&KnownChain| known.encoded == chain.rules;
+            let known = lock(&self.known_chains).get(&key).filter(is_same).map(|known| known.rules.clone());
+            let rules = known.unwrap_or_else(|| match printed.chains.get(&name) {
+                Some(lines) => {
+                    let rules = text::rules(lines).to_vec();
+                    let known = KnownChain { encoded: chain.rules, rules: rules.clone() };
+                    lock(&self.known_chains).entry(key).or_insert(known);
+                    rules
+                }
+                None => vec!["# a rule that nft cannot list".to_owned(); chain.rules.len()],
+            });
+            structure.chains.insert(name, chain.hook.into_iter().chain(rules).collect());
+        }
+        lock(&self.known_chains).retain(|(of, name), _| *of != family || structure.chains.contains_key(name));
+        Ok(structure)
     }
 
     /// What makes structure, elements, what removes structure.
@@ -244,7 +308,7 @@ impl Nftables {
         let making = text::making(ops);
         if !making.is_empty() {
             self.nft(&["-f", "-"], &making)?;
-            self.note_spellings(ops)?;
+            self.record_chains(ops)?;
         }
         for family in Family::ALL.into_iter().filter(|family| !text::is_rebuilt(ops, *family)) {
             self.elements(family, ops)?;
@@ -258,15 +322,8 @@ impl Nftables {
 
     /// Reads the elements of a table whose structure was listed.
     fn observe_table(&self, family: Family, mut structure: Structure) -> Result<Table, KernelError> {
-        for (name, lines) in structure.sets.iter_mut().chain(&mut structure.chains) {
-            if let Some(spelling) =
-                lock(&self.spellings).get(&(family, name.clone())).filter(|one| one.listed == *lines)
-            {
-                lines.clone_from(&spelling.written);
-            }
-        }
         let dump = |name: &str| match self.over((&self.reader, None), |socket| socket.dump(family, name)) {
-            Err(error) if error.raw_os_error() == Some(nix::errno::Errno::ENOENT as i32) => Ok(Vec::new()),
+            Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Ok(Vec::new()),
             done => done.map_err(|source| KernelError::Netlink { what: name.to_owned(), source }),
         };
         let mut table = Table::default();
@@ -291,11 +348,12 @@ impl Kernel<NftablesPlane> for Nftables {
 
     fn observe(&self) -> Result<Observed, KernelError> {
         let mut observed = Observed::default();
-        let ruleset = self.ruleset()?;
-        for family in Family::ALL {
-            if let Some(structure) = text::listed(&ruleset, family) {
-                observed.tables.insert(family, self.observe_table(family, structure)?);
-            }
+        let ruleset = LazyCell::new(|| {
+            self.ruleset().inspect_err(|error| tracing::warn!(%error, "nft cannot list the rules")).unwrap_or_default()
+        });
+        for family in self.families()? {
+            let structure = self.observe_structure(family, || text::listed(&ruleset, family))?;
+            observed.tables.insert(family, self.observe_table(family, structure)?);
         }
         Ok(observed)
     }

@@ -3,8 +3,9 @@
 //!
 //! INVARIANT: one call to [`Nfnl::commit`] is one transaction: all of it or nothing.
 
+use crate::kernel::linux::dump;
 use crate::kernel::linux::wire::{
-    ACK, CREATE, DONE, DUMP, ERROR, REQUEST, attribute, attributes, failure, nest, send, text, within,
+    ACK, CREATE, DUMP, ERROR, REQUEST, attribute, attributes, failure, frames, nest, number, send, string, text, within,
 };
 use crate::plan::Family;
 use crate::plan::nftables::structure::TABLE;
@@ -34,7 +35,6 @@ const BATCH_END: u16 = 0x11;
 const NEW_ELEMENT: u16 = SUBSYSTEM << 8 | 12;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 13;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 14;
-const HEADER: usize = 16;
 const GENERIC: usize = 4;
 
 /// An element write or removal.
@@ -51,7 +51,7 @@ pub struct Edit<'a> {
 }
 
 /// A dumped element: key, data, and the chain of a verdict.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Dumped {
     /// Its key.
     pub key: Vec<u8>,
@@ -129,27 +129,36 @@ impl Nfnl {
     /// # Errors
     /// The kernel's; `NotFound`: no such table or set.
     pub fn dump(&mut self, family: Family, set: &str) -> io::Result<Vec<Dumped>> {
-        let mut request = Vec::new();
-        self.message(&mut request, ((GET_ELEMENT, REQUEST | DUMP), (family_number(family), 0)), |out| {
-            text(out, 1, TABLE);
-            text(out, 2, set);
+        dump::retry(|| {
+            self.request_dump(family, GET_ELEMENT, &[TABLE, set])?;
+            let mut dumped = Vec::new();
+            let interrupted = dump::receive(&self.socket, |_, body| collect(body, &mut dumped))?;
+            Ok((dumped, interrupted))
+        })
+    }
+
+    /// The attributes of every table, chain, rule or set, by the number of its `NFT_MSG_GET` message.
+    ///
+    /// # Errors
+    /// The kernel's. A missing table is not an error.
+    pub fn list(&mut self, family: Family, message: u16, table: Option<&str>) -> io::Result<Vec<Vec<u8>>> {
+        let listed = dump::retry(|| {
+            self.request_dump(family, SUBSYSTEM << 8 | message, table.as_slice())?;
+            let mut objects = Vec::new();
+            let interrupted =
+                dump::receive(&self.socket, |_, body| objects.extend(body.get(GENERIC..).map(Vec::from)))?;
+            Ok((objects, interrupted))
         });
-        self.send(&request)?;
-        let mut dumped = Vec::new();
-        // The kernel fills as much as it has once been offered, and looks for its place in the set anew each time.
-        let mut bytes = Vec::with_capacity(DUMP_BYTES);
-        loop {
-            bytes.clear();
-            self.socket.recv(&mut bytes, 0)?;
-            for (kind, body) in messages(&bytes) {
-                match kind {
-                    DONE => return Ok(dumped),
-                    ERROR => failure(body)?,
-                    NEW_ELEMENT => collect(body, &mut dumped),
-                    _ => {}
-                }
-            }
-        }
+        listed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
+    }
+
+    /// `names` are the first attributes: the table, and then the set.
+    fn request_dump(&mut self, family: Family, kind: u16, names: &[&str]) -> io::Result<()> {
+        let mut request = Vec::new();
+        self.message(&mut request, ((kind, REQUEST | DUMP), (family_number(family), 0)), |out| {
+            (1..).zip(names).for_each(|(attribute, name)| text(out, attribute, name));
+        });
+        self.send(&request)
     }
 
     fn message(
@@ -235,12 +244,35 @@ impl Watch {
     /// # Errors
     /// The system's.
     pub fn heard(&self, is_ours: impl Fn(u32) -> bool) -> io::Result<bool> {
+        self.wait(|message| is_by_others(message, &is_ours))
+    }
+
+    /// Like [`Watch::heard`], for changes to tables, chains and rules outside Fairlead's table. Chains for which `ignores`
+    /// is true do not count.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn heard_foreign(&self, ignores: impl Fn(&str) -> bool) -> io::Result<bool> {
+        self.wait(|(kind, _, body)| {
+            let fields = body.get(GENERIC..).unwrap_or_default();
+            // NFT_MSG_NEW, GET and DEL of tables, then of chains, then of rules.
+            let chain = match kind.wrapping_sub(SUBSYSTEM << 8) {
+                0..=2 => &[],
+                3..=5 => within(fields, 3),
+                6..=8 => within(fields, 2),
+                _ => return false,
+            };
+            string(within(fields, 1)) != TABLE && !ignores(&string(chain))
+        })
+    }
+
+    fn wait(&self, counts: impl Fn((u16, u32, &[u8])) -> bool) -> io::Result<bool> {
         let mut heard = false;
         let mut bytes = Vec::with_capacity(DUMP_BYTES);
         for taken in 0..MOST_AT_ONCE {
             bytes.clear();
             match self.0.recv(&mut bytes, if taken == 0 { 0 } else { MsgFlags::MSG_DONTWAIT.bits() }) {
-                Ok(_) => heard |= messages_from(&bytes).any(|message| is_by_others(message, &is_ours)),
+                Ok(_) => heard |= messages_from(&bytes).any(&counts),
                 Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => heard = true,
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => break,
                 Err(error) => return Err(error),
@@ -304,15 +336,8 @@ pub fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 }
 
 /// Messages in a datagram: type, port of the socket that caused it, and what follows the header.
-fn messages_from(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
-    std::iter::from_fn(move || {
-        let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
-        let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
-        let port = u32::from_ne_bytes(bytes.get(12..16)?.try_into().ok()?);
-        let body = bytes.get(HEADER..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, port, body))
-    })
+fn messages_from(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
+    frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[12..]), body))
 }
 
 fn collect(body: &[u8], dumped: &mut Vec<Dumped>) {

@@ -113,6 +113,12 @@ pub fn removing(ops: &[Op]) -> String {
     parts.concat()
 }
 
+/// The rules among a chain's lines: all but the hook of a base chain.
+#[must_use]
+pub fn rules(lines: &[String]) -> &[String] {
+    lines.split_first().filter(|(first, _)| first.starts_with("type ")).map_or(lines, |(_, rules)| rules)
+}
+
 /// Reads our table out of what `nft --terse list ruleset` printed; `None`: it isn't there.
 #[must_use]
 pub fn listed(text: &str, family: Family) -> Option<Structure> {

@@ -1,0 +1,106 @@
+//! Derives the facts for rule planning from a snapshot of the host's network. Pure.
+
+use crate::host::network::Network;
+use crate::host::overlap::Overlap;
+use crate::plan::published::PublishedPort;
+use crate::plan::{Family, HostFacts};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Sets the facts that keep the rules away from the host's own traffic. `peers` are the other nodes' addresses.
+///
+/// A peer inside a range only stops the drop of unallocated addresses. It does not disable a ClusterIP, because one node
+/// could then take a Service away from all others by reporting its address.
+pub fn protect(facts: &mut HostFacts, overlaps: &[Overlap], ranges: &[IpNet], peers: &BTreeSet<IpAddr>) {
+    let is_shared = |range: &&IpNet| {
+        overlaps.iter().any(|overlap| overlap.range == **range) || peers.iter().any(|ip| range.contains(ip))
+    };
+    facts.shared_ranges = ranges.iter().filter(is_shared).copied().collect();
+    let avoidable = || overlaps.iter().filter(|overlap| !overlap.covers_range());
+    facts.protected = avoidable().filter(|overlap| !overlap.is_resolver).map(|overlap| overlap.net).collect();
+    facts.resolvers = avoidable().filter(|overlap| overlap.is_resolver).map(|overlap| overlap.net.addr()).collect();
+}
+
+/// The addresses of the host's gateways and resolvers.
+pub fn infrastructure(network: &Network) -> impl Iterator<Item = IpAddr> {
+    network.routes.iter().flat_map(|route| &route.gateways).chain(&network.resolvers).copied()
+}
+
+/// The families in which the host has several interfaces.
+#[must_use]
+pub fn multihomed(network: &Network) -> Vec<Family> {
+    Family::ALL.into_iter().filter(|family| network.is_multihomed(*family)).collect()
+}
+
+/// The network of the host's bridge that a container is attached to.
+#[must_use]
+pub fn bridge_network(network: &Network, container: IpAddr) -> Option<IpNet> {
+    let address = network.connected(container)?;
+    network.interfaces.get(&address.interface)?.is_bridge.then(|| address.net.trunc())
+}
+
+/// Sets the published ports whose containers the host reaches directly, and their networks. A network stays listed while
+/// it exists, so that restarting its only container does not rewrite the fixed rules.
+pub fn publish<'a>(facts: &mut HostFacts, ports: impl Iterator<Item = &'a PublishedPort>, network: &Network) {
+    let exists = |net: &IpNet| bridge_network(network, net.addr()) == Some(*net);
+    let mut networks: BTreeSet<IpNet> = facts.container_networks.iter().copied().filter(exists).collect();
+    let attached = ports.filter_map(|port| {
+        networks.insert(bridge_network(network, port.container.ip())?);
+        Some(*port)
+    });
+    facts.published = attached.collect();
+    facts.container_networks = networks.into_iter().collect();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::network::tests::{host, ips, route};
+    use crate::host::overlap;
+    use crate::plan::service::Protocol;
+
+    fn protected(network: &Network, peers: &[&str]) -> HostFacts {
+        let (mut facts, ranges) = (HostFacts::default(), ["10.96.0.0/12".parse().unwrap()]);
+        protect(&mut facts, &overlap::find(network, &ranges, &[]), &ranges, &ips(peers).into_iter().collect());
+        facts
+    }
+
+    #[test]
+    fn cluster_ips_conflict_with_networks_that_can_be_avoided() {
+        let mut network = host(&[("eth0", "10.100.0.11/24")]);
+        network.routes.push(route("10.0.0.0/8", Some("10.100.0.1")));
+        network.resolvers = ips(&["10.96.0.10"]);
+        let facts = protected(&network, &[]);
+        let conflicts = |ip: &str, serves_dns| facts.conflicts_with(ip.parse().unwrap(), serves_dns);
+        assert!(conflicts("10.100.0.1", true) && conflicts("10.96.0.10", false));
+        assert!(!conflicts("10.96.0.80", false) && !conflicts("10.96.0.10", true));
+    }
+
+    #[test]
+    fn another_node_in_the_range_stops_the_drop_but_disables_no_service() {
+        let network = host(&[("eth0", "192.0.2.1/24")]);
+        assert_eq!(protected(&network, &["192.0.2.2"]), HostFacts::default());
+        let facts = protected(&network, &["10.96.0.80"]);
+        assert_eq!((facts.shared_ranges.len(), facts.protected.len()), (1, 0));
+    }
+
+    #[test]
+    fn only_containers_on_a_bridge_of_the_host_are_reached_directly() {
+        let network = host(&[("eth0", "10.0.0.11/24"), ("docker0", "172.17.0.1/16")]);
+        let port = |host_port, container: &str| PublishedPort {
+            protocol: Protocol::Tcp,
+            host_address: None,
+            host_port,
+            container: container.parse().unwrap(),
+        };
+        let ports = [port(1, "172.17.0.2:80"), port(2, "10.0.2.100:80"), port(3, "10.0.0.50:80")];
+        let mut facts = HostFacts::default();
+        publish(&mut facts, ports.iter(), &network);
+        assert_eq!(facts.published, ports.into_iter().take(1).collect());
+        publish(&mut facts, [].iter(), &network);
+        assert_eq!(facts.container_networks, ["172.17.0.0/16".parse().unwrap()]);
+        publish(&mut facts, [].iter(), &host(&[]));
+        assert_eq!(facts.container_networks, []);
+    }
+}

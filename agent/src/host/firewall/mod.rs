@@ -1,0 +1,210 @@
+//! The task that keeps the accept chain in the host's firewall and reports the foreign rules that still block Service
+//! traffic. It reads the firewall when the kernel announces a foreign change, and polls only where it would not.
+
+pub mod accept;
+pub mod probes;
+mod programs;
+
+use crate::host::Options;
+use crate::host::conditions::{self, FIREWALL, Reporter};
+use crate::host::usage::Usage;
+use crate::kernel::KernelError;
+use crate::kernel::linux::{NftablesWatch, in_namespace};
+use crate::plan::published::PublishedPort;
+use fairlead_proto::simulation::aside;
+use fairlead_proto::v1::HostConditionState;
+use probes::Context;
+use programs::Rules;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+/// Interval for polling iptables-legacy.
+const LEGACY_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for syncing the accept chain although no change was announced.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Shortest time between two rounds of either activity.
+const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// A check is followed by a pause this many times as long as it took, up to [`MAX_PAUSE`].
+const PAUSE_FACTOR: u32 = 20;
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Checks may take this long in total before they are paused, so that an occasional change is seen at once.
+const CHECK_SAVINGS: Duration = Duration::from_secs(3);
+
+/// The Services' needs, and the node's context once the first rules are installed.
+type Input = watch::Receiver<(Usage, Option<Context>)>;
+
+/// The task.
+pub struct Firewall {
+    options: Options,
+    reporter: Reporter,
+    discovered: watch::Sender<Vec<PublishedPort>>,
+}
+
+impl Firewall {
+    /// Creates the task and syncs the accept chain once.
+    pub async fn open(options: Options, reporter: Reporter, discovered: watch::Sender<Vec<PublishedPort>>) -> Self {
+        let firewall = Self { options, reporter, discovered };
+        firewall.sync_accept_chains(&mut None).await;
+        firewall
+    }
+
+    /// Runs until cancelled. The accept chain stays.
+    pub async fn run(self, mut input: Input, cancel: CancellationToken) {
+        let work = async {
+            // The kernel takes longer to install the first rules while anything listens for changes.
+            if input.wait_for(|(_, context)| context.is_some()).await.is_ok() {
+                let changes = watch::Sender::new(());
+                tokio::join!(self.keep_accepting(&changes), self.keep_checking(input, changes.subscribe()));
+            }
+        };
+        cancel.run_until_cancelled(work).await;
+        cancel.cancelled().await;
+    }
+
+    /// Syncs the accept chain after each foreign change, and then signals `changes`.
+    async fn keep_accepting(&self, changes: &watch::Sender<()>) {
+        let (mut notified, mut last_error) = (self.listen(), None);
+        loop {
+            let begun = Instant::now();
+            let must_poll = self.sync_accept_chains(&mut last_error).await || last_error.is_some();
+            changes.send_replace(());
+            let took = begun.elapsed();
+            sleep(MIN_PAUSE.max(took)).await;
+            let interval = if must_poll { LEGACY_INTERVAL.max(took * PAUSE_FACTOR) } else { RESYNC_INTERVAL };
+            // A legacy table can appear at any time. Looking for one only reads a file.
+            let legacy_appears = async {
+                loop {
+                    sleep(LEGACY_INTERVAL).await;
+                    if !must_poll && self.in_namespace(programs::has_legacy_tables).await == Some(true) {
+                        return;
+                    }
+                }
+            };
+            tokio::select! {
+                Some(()) = notified.recv() => {}
+                () = sleep(interval) => {}
+                () = legacy_appears => {}
+            }
+        }
+    }
+
+    /// Returns whether the host has legacy tables. A repeated error is logged once.
+    async fn sync_accept_chains(&self, last_error: &mut Option<String>) -> bool {
+        let wanted: &[&str] = match &self.options {
+            Options { manage_firewall: false, .. } => &[],
+            // IPVS mode accepts in INPUT with its own chain, after it has enforced source ranges.
+            Options { is_ipvs: true, .. } => &["FORWARD"],
+            _ => &accept::BUILT_IN,
+        };
+        let prefix = self.options.chain_prefix.clone();
+        let work = move || (sync_accept_chains(wanted, &prefix), programs::has_legacy_tables());
+        let Some((synced, has_legacy)) = self.in_namespace(work).await else { return false };
+        let error = synced.err().map(|error| error.to_string());
+        if error.is_some() && error != *last_error {
+            tracing::warn!(error, "cannot accept Service traffic in the host's firewall; retrying");
+        }
+        *last_error = error;
+        has_legacy
+    }
+
+    /// Signals foreign changes to nftables. The channel is closed if the kernel has no nftables.
+    fn listen(&self) -> mpsc::Receiver<()> {
+        let (sender, receiver) = mpsc::channel(1);
+        let Ok(Ok(socket)) = in_namespace(self.options.namespace.as_deref(), NftablesWatch::open) else {
+            return receiver;
+        };
+        let own_chains = format!("{}-", self.options.chain_prefix);
+        let forward = move || {
+            while !sender.is_closed() {
+                match socket.heard_foreign(|chain| chain.starts_with(&own_chains)) {
+                    // A full channel already holds a signal.
+                    Ok(true) => drop(sender.try_send(())),
+                    Ok(false) => {}
+                    Err(error) => return tracing::warn!(%error, "cannot follow changes to the host's firewall"),
+                }
+                std::thread::sleep(MIN_PAUSE);
+            }
+        };
+        if let Err(error) = std::thread::Builder::new().name("firewall-watch".into()).spawn(forward) {
+            tracing::warn!(%error, "cannot follow changes to the host's firewall");
+        }
+        receiver
+    }
+
+    /// Checks the Services against the firewall whenever either changes.
+    async fn keep_checking(&self, mut input: Input, mut changes: watch::Receiver<()>) {
+        let mut budget = crate::budget::Budget::new(PAUSE_FACTOR, CHECK_SAVINGS, Instant::now().into());
+        // The rules as last read, and whether they include the NAT tables.
+        let mut cached: Option<(Arc<Rules>, bool)> = None;
+        let mut is_stale = changes.changed().await.is_ok();
+        loop {
+            let begun = Instant::now();
+            is_stale |= changes.has_changed().unwrap_or(false);
+            changes.mark_unchanged();
+            if std::mem::take(&mut is_stale) {
+                cached = None;
+            }
+            if let Err(error) = self.check(&mut input, &mut cached).await {
+                let message = format!("the firewall cannot be read: {error}");
+                let unknown = conditions::without_fix(FIREWALL, HostConditionState::Unknown, "Unreadable", &message);
+                self.reporter.set_conditions(vec![unknown]);
+            }
+            let took = begun.elapsed();
+            let next = budget.spend(took, MAX_PAUSE.min(took * PAUSE_FACTOR), Instant::now().into());
+            sleep_until(Instant::from(next).max(begun + MIN_PAUSE)).await;
+            tokio::select! {
+                Ok(()) = changes.changed() => is_stale = true,
+                Ok(()) = input.changed() => {}
+                else => return,
+            }
+        }
+    }
+
+    async fn check(&self, input: &mut Input, cached: &mut Option<(Arc<Rules>, bool)>) -> Result<(), String> {
+        let (endpoints, context) = {
+            let (usage, context) = &*input.borrow_and_update();
+            let context = context.clone().unwrap_or_default();
+            (probes::unmapped_endpoints(usage, &context), context)
+        };
+        let needs_nat = !endpoints.is_empty() && context.network.interfaces.values().any(|one| one.is_bridge);
+        let rules = match cached.as_ref().filter(|(_, has_nat)| *has_nat || !needs_nat) {
+            Some((rules, _)) => rules.clone(),
+            None => {
+                let prefix = self.options.chain_prefix.clone();
+                let read = self.in_namespace(move || programs::read_rules(needs_nat, &prefix)).await;
+                cached.insert((Arc::new(read.ok_or("its network namespace is gone")??), needs_nat)).0.clone()
+            }
+        };
+        let discovered = probes::discover_published(&endpoints, &context, &rules.all);
+        let (probes, is_partial) = {
+            let usage = &input.borrow().0;
+            (probes::probes(usage, &context, &discovered.iter().copied().collect()), usage.samples_are_partial)
+        };
+        self.discovered.send_if_modified(|old| std::mem::replace(old, discovered.clone()) != discovered);
+        let evaluate = move || probes::condition(&probes, &rules.all, &rules.native, is_partial);
+        self.reporter.set_conditions(vec![aside(evaluate).await.map_err(|error| error.to_string())?]);
+        Ok(())
+    }
+
+    /// Runs blocking work in the rules' network namespace; `None` if that cannot be entered.
+    async fn in_namespace<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        let namespace = self.options.namespace.clone();
+        aside(move || in_namespace(namespace.as_deref(), work)).await.ok()?.ok()
+    }
+}
+
+/// Removes the accept chain from every filter table of this thread's network namespace.
+///
+/// # Errors
+/// The first removal that fails.
+pub fn remove_accept_chains() -> Result<(), KernelError> {
+    sync_accept_chains(&[], "")
+}
+
+fn sync_accept_chains(wanted: &[&str], chain_prefix: &str) -> Result<(), KernelError> {
+    let synced = programs::tables("filter")?.into_iter().map(|table| table.sync_accept_chain(wanted, chain_prefix));
+    synced.fold(Ok(()), Result::and)
+}

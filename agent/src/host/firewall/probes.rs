@@ -1,0 +1,242 @@
+//! Checks typical Service packets against the host's firewall rules. No packet is sent. Pure.
+
+use crate::host::conditions::{self, FIREWALL, MAX_TEXT_BYTES};
+use crate::host::network::Network;
+use crate::host::ruleset::{Blocker, Hook, Packet, Ruleset};
+use crate::host::usage::{Sample, Target, Usage};
+use crate::plan::Family;
+use crate::plan::published::{PublishedPort, PublishedPorts};
+use fairlead_proto::v1::{HostCondition, HostConditionState};
+use fairlead_proto::view::NamespacedName;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// What the probes need to know about the node.
+#[derive(Clone, Debug, Default)]
+pub struct Context {
+    /// The host's network.
+    pub network: Arc<Network>,
+    /// The node's addresses, the advertised ones first.
+    pub node_ips: Vec<IpAddr>,
+    /// The other nodes' addresses.
+    pub peers: BTreeSet<IpAddr>,
+    /// Published ports that the container engines list.
+    pub published: PublishedPorts,
+    /// The data plane is IPVS, which translates after the input hook.
+    pub is_ipvs: bool,
+}
+
+/// A packet that must pass a hook.
+#[derive(Clone, Debug)]
+pub struct Probe {
+    service: NamespacedName,
+    /// The kind of traffic, in words.
+    what: &'static str,
+    hook: Hook,
+    packet: Packet,
+    /// Fairlead's IPVS chains accept it in iptables, so only native nftables rules can stop it.
+    native_only: bool,
+}
+
+/// The endpoints at an address of this host that no container engine accounts for.
+#[must_use]
+pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> {
+    let targets = usage.local.values().flat_map(|local| &local.targets).copied();
+    targets.filter(|(protocol, at)| context.published.container(*protocol, *at, &context.node_ips).is_none()).collect()
+}
+
+/// The endpoints that a foreign NAT rule translates again, such as published ports of an engine that the agent cannot ask.
+#[must_use]
+pub fn discover_published(endpoints: &BTreeSet<Target>, context: &Context, rules: &Ruleset) -> Vec<PublishedPort> {
+    let discover = |target: &Target| {
+        let container = rules.translation(&Packet { translated: false, ..context.packet(*target) })?;
+        let (protocol, at) = *target;
+        Some(PublishedPort { protocol, host_address: Some(at.ip()), host_port: at.port(), container })
+    };
+    endpoints.iter().filter_map(discover).collect()
+}
+
+/// The packets that Service traffic through this node consists of. `discovered` adds to the context's published ports.
+#[must_use]
+pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> Vec<Probe> {
+    let mut all = Vec::new();
+    for (service, local) in &usage.local {
+        let mut add =
+            |what, hook, packet| all.push(Probe { service: service.clone(), what, hook, packet, native_only: false });
+        for target @ (protocol, at) in local.targets.iter().copied() {
+            let container = |ports: &PublishedPorts| ports.container(protocol, at, &context.node_ips);
+            if let Some(container) = container(&context.published).or_else(|| container(discovered)) {
+                if local.is_exposed && !context.is_ipvs {
+                    add("external traffic to a container", Hook::Forward, context.inbound((protocol, container)));
+                }
+                continue;
+            }
+            if let Some(peer) = context.peer(at.ip()).filter(|_| local.used_by_other_nodes) {
+                let in_interface = context.interface_to(peer);
+                let packet = Packet { source: Some(peer), in_interface, translated: false, ..context.packet(target) };
+                add("traffic from other nodes to an endpoint", Hook::Input, packet);
+            }
+            if local.is_exposed && !context.is_ipvs {
+                add("external traffic to an endpoint", Hook::Input, context.inbound(target));
+            }
+        }
+    }
+    for (service, sample) in &usage.samples {
+        all.extend(context.sample_probes(service, sample));
+    }
+    all
+}
+
+impl Context {
+    fn sample_probes(&self, service: &NamespacedName, sample: &Sample) -> Vec<Probe> {
+        let mut all = Vec::new();
+        let mut add = |what, hook, packet| {
+            let native_only = self.is_ipvs && matches!(hook, Hook::Input);
+            all.push(Probe { service: service.clone(), what, hook, packet, native_only });
+        };
+        for target in sample.remote.iter().copied() {
+            add("this node's traffic to an endpoint", Hook::Output, self.packet(target));
+            let from_bridge = self
+                .container_bridge(target.1.ip())
+                .map(|name| Packet { in_interface: Some(name), ..self.packet(target) });
+            let from_outside = sample.is_forwarded.then(|| self.inbound(target));
+            for (what, packet) in
+                [("external traffic to an endpoint", from_outside), ("containers' traffic to an endpoint", from_bridge)]
+            {
+                let Some(packet) = packet else { continue };
+                // With IPVS only replies are forwarded.
+                if !self.is_ipvs {
+                    add(what, Hook::Forward, packet.clone());
+                }
+                add(what, Hook::Forward, Packet { established: true, ..packet });
+            }
+        }
+        for (protocol, port) in sample.node_ports.iter().filter(|_| self.is_ipvs) {
+            for ip in self.node_ips.iter().take(1) {
+                let packet = self.inbound((*protocol, SocketAddr::new(*ip, *port)));
+                add("traffic to a NodePort", Hook::Input, Packet { translated: false, ..packet });
+            }
+        }
+        all
+    }
+
+    /// The first packet of a translated connection, from an unknown source.
+    fn packet(&self, (protocol, destination): Target) -> Packet {
+        let destination_is_local = self.node_ips.contains(&destination.ip());
+        Packet {
+            protocol: protocol.name(),
+            source: None,
+            destination,
+            destination_is_local,
+            in_interface: None,
+            out_interface: self.interface_to(destination.ip()).filter(|_| !destination_is_local),
+            established: false,
+            translated: true,
+        }
+    }
+
+    /// The same, arriving at the node's primary address.
+    fn inbound(&self, target: Target) -> Packet {
+        let mut addresses = self.node_ips.iter().filter(|ip| Family::of(**ip) == Family::of(target.1.ip()));
+        let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
+        Packet { in_interface: name.map(str::to_owned), ..self.packet(target) }
+    }
+
+    fn interface_to(&self, ip: IpAddr) -> Option<String> {
+        self.network.name(self.network.route_to(ip.into())?.interface).map(str::to_owned)
+    }
+
+    /// Another node's address that connects to `ip`: one in the same network, if there is one.
+    fn peer(&self, ip: IpAddr) -> Option<IpAddr> {
+        let of_family = || self.peers.iter().copied().filter(|peer| Family::of(*peer) == Family::of(ip));
+        let net = self.network.address(ip).map(|address| address.net);
+        of_family().find(|peer| net.is_some_and(|net| net.contains(peer))).or_else(|| of_family().next())
+    }
+
+    /// The name of a container bridge that has a container, and an address in the family of `ip`.
+    fn container_bridge(&self, ip: IpAddr) -> Option<String> {
+        let network = &self.network;
+        let has_ports =
+            |bridge| network.interfaces.values().any(|one| one.port.is_some_and(|port| port.bridge == bridge));
+        let of_family = network.addresses.iter().filter(|address| Family::of(address.net.addr()) == Family::of(ip));
+        let mut bridges =
+            of_family.map(|address| address.interface).filter(|index| network.is_container_bridge(*index));
+        network.name(bridges.find(|bridge| has_ports(*bridge))?).map(str::to_owned)
+    }
+}
+
+/// Evaluates the probes. `is_partial` says that some Services have none.
+#[must_use]
+pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: bool) -> HostCondition {
+    let blocker = |probe: &Probe| if probe.native_only { native } else { all }.blocker(probe.hook, &probe.packet);
+    let blocked: Vec<(&Probe, Blocker)> = probes.iter().filter_map(|probe| Some((probe, blocker(probe)?))).collect();
+    let Some((first, Blocker { rule, .. })) = blocked.first() else {
+        let message = "no rule of the host's firewall is known to block Service traffic";
+        return conditions::without_fix(FIREWALL, HostConditionState::Ok, "NotBlocked", message);
+    };
+    let Packet { protocol, destination, .. } = &first.packet;
+    let message = format!("{rule} blocks {} (port {}/{protocol} of {})", first.what, destination.port(), first.service);
+    let failing =
+        conditions::failing(FIREWALL, "Blocked", &message, &join_fixes(blocked.iter().map(|(_, blocker)| blocker)));
+    if is_partial && blocked.iter().any(|(probe, _)| !probe.packet.destination_is_local) {
+        return failing;
+    }
+    conditions::affecting(failing, blocked.iter().map(|(probe, _)| &probe.service).collect::<BTreeSet<_>>())
+}
+
+/// As many distinct fixes as fit into a condition, as one command line.
+fn join_fixes<'a>(blockers: impl Iterator<Item = &'a Blocker>) -> String {
+    const AND: &str = " && ";
+    let (mut seen, mut bytes) = (BTreeSet::new(), 0);
+    let distinct = blockers.map(|blocker| blocker.fix.as_str()).filter(|fix| seen.insert(*fix));
+    let fitting = distinct.take_while(|fix| {
+        bytes += fix.len() + AND.len();
+        bytes <= MAX_TEXT_BYTES
+    });
+    fitting.collect::<Vec<_>>().join(AND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::host::network::tests::{host, ips};
+    use crate::host::usage::tests::{facts, service};
+
+    fn evaluate(endpoint: &str, dump: &str) -> HostCondition {
+        let mut usage = Usage::default();
+        usage.note(&NamespacedName::new("default", "web"), Some(&service(30080, &[endpoint])), &facts());
+        let context = Context {
+            network: Arc::new(host(&[("eth0", "10.0.0.11/24")])),
+            node_ips: facts().node_ips,
+            peers: ips(&["10.0.0.12"]).into_iter().collect(),
+            ..Context::default()
+        };
+        let mut rules = Ruleset::default();
+        rules.add_iptables("iptables", false, &format!("*filter\n{dump}COMMIT\n"));
+        condition(&probes(&usage, &context, &PublishedPorts::default()), &rules, &Ruleset::default(), false)
+    }
+
+    const ACCEPT: &str = ":FAIRLEAD-ACCEPT - [0:0]\n-A INPUT -j FAIRLEAD-ACCEPT\n-A FORWARD -j FAIRLEAD-ACCEPT\n\
+                          -A FAIRLEAD-ACCEPT -m connmark --mark 0x1000/0x1000 -j ACCEPT\n";
+    const CLOSED: &str = ":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n";
+
+    #[test]
+    fn a_drop_policy_blocks_a_node_port_unless_the_accept_chain_is_there() {
+        let blocked = evaluate("10.0.0.12", CLOSED);
+        assert_eq!(
+            (blocked.state(), &blocked.services[..]),
+            (HostConditionState::Failing, &["default/web".to_owned()][..])
+        );
+        assert!(blocked.message.contains("FORWARD"), "{}", blocked.message);
+        assert_eq!(evaluate("10.0.0.12", &format!("{CLOSED}{ACCEPT}")).state(), HostConditionState::Ok);
+    }
+
+    #[test]
+    fn an_endpoints_port_must_be_open_to_other_nodes() {
+        let blocked = evaluate("10.0.0.11", &format!("{CLOSED}{ACCEPT}"));
+        assert!(blocked.message.contains("other nodes") && blocked.fix.contains("8080"), "{blocked:?}");
+        let open = format!("{CLOSED}{ACCEPT}-A INPUT -s 10.0.0.0/24 -p tcp -m tcp --dport 8080 -j ACCEPT\n");
+        assert_eq!(evaluate("10.0.0.11", &open).state(), HostConditionState::Ok);
+    }
+}

@@ -1,0 +1,262 @@
+//! The reconcile loop's side of the host: turns host changes into new facts for the rules, and applies the host settings
+//! once the rules are in place. Both happen before the loop acknowledges a revision.
+
+use crate::host::conditions::{self, Reporter};
+use crate::host::firewall::probes::Context;
+use crate::host::forwarding::Forwarding;
+use crate::host::network::Network;
+use crate::host::overlap::{self, Overlap};
+use crate::host::record::Record;
+use crate::host::settings::Needs;
+use crate::host::usage::Usage;
+use crate::host::{Options, PublishedBySource, facts};
+use crate::kernel::linux::{RouteSocket, in_namespace};
+use crate::plan::published::PublishedPort;
+use crate::plan::{Family, HostFacts, NodeFacts};
+use fairlead_proto::view::{NamespacedName, NodeView, Touched};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// What the manager follows.
+pub struct Inputs {
+    /// The host's network.
+    pub network: watch::Receiver<Network>,
+    /// Addresses of the servers that are configured by name.
+    pub servers: watch::Receiver<Vec<IpAddr>>,
+    /// Published ports that the container engines list.
+    pub published: watch::Receiver<PublishedBySource>,
+    /// Published ports that were found in the host's NAT rules.
+    pub discovered: watch::Receiver<Vec<PublishedPort>>,
+}
+
+/// What the manager publishes.
+pub struct Outputs {
+    /// The node's primary address.
+    pub node_ip: watch::Sender<IpAddr>,
+    /// Its conditions.
+    pub reporter: Reporter,
+    /// The Services' needs, and with them what the firewall check works on.
+    pub firewall: watch::Sender<(Usage, Option<Context>)>,
+}
+
+/// The rules that new facts invalidate.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Invalidated {
+    /// None: the facts are unchanged.
+    Nothing,
+    /// Those of these Services.
+    Services(BTreeSet<NamespacedName>),
+    /// All, including the fixed ones.
+    Everything,
+}
+
+/// Manages the host for the reconcile loop. Its methods block briefly.
+pub struct Manager {
+    options: Options,
+    inputs: Inputs,
+    outputs: Outputs,
+    record: Record,
+    saved: Record,
+    network: Arc<Network>,
+    overlaps: Vec<Overlap>,
+    peers: BTreeSet<IpAddr>,
+    /// The Service ranges and servers that the facts were derived for.
+    cluster: (Vec<IpNet>, Vec<SocketAddr>),
+    /// The families that had rules when the settings were last applied.
+    families: Vec<Family>,
+    facts_are_stale: bool,
+    settings_are_stale: bool,
+}
+
+impl Manager {
+    /// Creates the manager.
+    #[must_use]
+    pub fn new(options: Options, inputs: Inputs, outputs: Outputs, record: Record) -> Self {
+        Self {
+            options,
+            inputs,
+            outputs,
+            saved: record.clone(),
+            record,
+            network: Arc::default(),
+            overlaps: Vec::new(),
+            peers: BTreeSet::new(),
+            cluster: Default::default(),
+            families: Vec::new(),
+            facts_are_stale: true,
+            settings_are_stale: true,
+        }
+    }
+
+    /// Waits until an input changes. Cancel safe.
+    pub async fn changed(&mut self) {
+        let Inputs { network, servers, published, discovered } = &mut self.inputs;
+        tokio::select! {
+            Ok(()) = network.changed() => {}
+            Ok(()) = servers.changed() => {}
+            Ok(()) = published.changed() => {}
+            Ok(()) = discovered.changed() => {}
+            else => std::future::pending().await,
+        }
+        self.facts_are_stale = true;
+    }
+
+    /// Brings `facts` up to date with the host and the view.
+    pub fn update_facts(&mut self, view: &NodeView, touched: &Touched, facts: &mut NodeFacts) -> Invalidated {
+        if touched.all || touched.nodes {
+            let others = view.nodes.values().filter(|node| node.name != facts.node_name);
+            self.peers = others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
+            self.facts_are_stale = true;
+        }
+        // A container's ports are published before its pod is written, so they must not be seen later than its endpoint.
+        self.facts_are_stale |= self.inputs.published.has_changed().unwrap_or(false);
+        self.facts_are_stale |= (&self.cluster.0, &self.cluster.1) != (&facts.service_cidrs, &facts.servers);
+        if !std::mem::take(&mut self.facts_are_stale) {
+            return Invalidated::Nothing;
+        }
+        self.settings_are_stale = true;
+        self.cluster = (facts.service_cidrs.clone(), facts.servers.clone());
+        let before = facts.clone();
+        self.derive(facts);
+        let but_published = HostFacts { published: before.host.published.clone(), ..facts.host.clone() };
+        if facts.node_ips != before.node_ips || but_published != before.host {
+            Invalidated::Everything
+        } else if facts.host.published == before.host.published {
+            Invalidated::Nothing
+        } else {
+            Invalidated::Services(self.outputs.firewall.borrow().0.local.keys().cloned().collect())
+        }
+    }
+
+    fn derive(&mut self, facts: &mut NodeFacts) {
+        self.read_inputs();
+        let network = self.network.clone();
+        let by_name = self.inputs.servers.borrow_and_update().clone();
+        let servers: Vec<IpAddr> = facts.servers.iter().map(SocketAddr::ip).chain(by_name).collect();
+        self.follow_node_ip(&servers);
+        facts.node_ips = network.node_addresses(&self.advertised());
+        self.overlaps = overlap::find(&network, &facts.service_cidrs, &servers);
+        facts::protect(&mut facts.host, &self.overlaps, &facts.service_cidrs, &self.peers);
+        if self.options.is_ipvs {
+            facts.host.other_hosts = facts::infrastructure(&network).chain(servers).chain(self.peers.clone()).collect();
+        }
+        facts.host.multihomed = facts::multihomed(&network);
+        let ports = self.record.published.values().flatten().chain(&self.record.discovered);
+        facts::publish(&mut facts.host, ports, &network);
+        // Read here and not by the watching thread, which could see the agent's own writes half done.
+        if let Ok(forwarding) = in_namespace(self.options.namespace.as_deref(), || Forwarding::read(&network)) {
+            forwarding.release(&mut self.record.forwarding, &network);
+            let families = Family::ALL.into_iter().filter(|_| self.options.manage_network);
+            let guard = |family| forwarding.guard(family, &self.record.forwarding, &network);
+            facts.host.transit_guards = families.filter_map(guard).collect();
+        }
+    }
+
+    fn read_inputs(&mut self) {
+        let mut network = self.inputs.network.borrow_and_update().clone();
+        let published = self.inputs.published.borrow_and_update().clone();
+        let published = published.into_iter().map(|(source, ports)| (source.name().to_owned(), ports)).collect();
+        let is_new = std::mem::replace(&mut self.record.published, published) != self.record.published;
+        self.record.discovered = self.inputs.discovered.borrow_and_update().clone();
+        // The first container of a network creates the bridge, and the watching thread may not have seen it yet.
+        let mut containers = self.record.published.values().flatten().map(|port| port.container.ip());
+        if is_new
+            && containers.any(|ip| facts::bridge_network(&network, ip).is_none())
+            && let Ok(Ok(fresh)) = in_namespace(self.options.namespace.as_deref(), || RouteSocket::open()?.read())
+        {
+            network = Network { resolvers: network.resolvers, ..fresh };
+        }
+        self.network = Arc::new(network);
+    }
+
+    /// Replaces a node address that was chosen automatically and is gone with the source address towards a server.
+    fn follow_node_ip(&mut self, servers: &[IpAddr]) {
+        let old = *self.outputs.node_ip.borrow();
+        if !self.options.follows_node_ip || old.is_loopback() || self.network.address(old).is_some() {
+            return;
+        }
+        let source = |server: &IpAddr| {
+            // Connecting a UDP socket chooses the route and sends nothing.
+            let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+            socket.connect((*server, 1)).ok()?;
+            socket.local_addr().ok().map(|address| address.ip())
+        };
+        let of_family = servers.iter().filter(|server| Family::of(**server) == Family::of(old));
+        if let Some(new) = of_family.filter_map(source).find(|ip| self.network.address(*ip).is_some()) {
+            tracing::info!(%old, %new, "the node's address changed");
+            self.outputs.node_ip.send_replace(new);
+        }
+    }
+
+    fn advertised(&self) -> Vec<IpAddr> {
+        std::iter::once(*self.outputs.node_ip.borrow()).chain(self.options.other_node_ip).collect()
+    }
+
+    /// Records the needs of the Services that are being compiled; `None` means all of the view.
+    pub fn note_services(&mut self, view: &NodeView, names: Option<&BTreeSet<NamespacedName>>, facts: &NodeFacts) {
+        if names.is_some_and(BTreeSet::is_empty) {
+            return;
+        }
+        self.outputs.firewall.send_modify(|(usage, _)| match names {
+            Some(names) => {
+                for name in names {
+                    self.settings_are_stale |= usage.note(name, view.services.get(name), facts);
+                }
+            }
+            None => {
+                (*usage, self.settings_are_stale) = (Usage::default(), true);
+                for (name, service) in &view.services {
+                    usage.note(name, Some(service), facts);
+                }
+            }
+        });
+    }
+
+    /// Applies the host settings and reports the conditions. The kernel must hold the rules for `facts` in these families.
+    pub fn apply(&mut self, facts: &NodeFacts, families: Vec<Family>) {
+        if !std::mem::take(&mut self.settings_are_stale) && self.families == families {
+            return;
+        }
+        self.families = families;
+        let advertised = self.advertised();
+        let Self { options, outputs, record, saved, network, .. } = self;
+        let mut save = |record: &Record| {
+            if *record != *saved {
+                if let Err(error) = record.save(&options.state_dir) {
+                    tracing::warn!(%error, "cannot record the changed host settings");
+                }
+                record.clone_into(saved);
+            }
+        };
+        let shared = outputs.firewall.borrow();
+        let usage = &shared.0;
+        let (may_change, has_own_routes) = (options.manage_network, options.is_ipvs);
+        let needs = Needs { network, facts, usage, families: &self.families, may_change, has_own_routes };
+        let applied = in_namespace(options.namespace.as_deref(), || needs.apply(record, &mut save));
+        let mut all =
+            applied.inspect_err(|error| tracing::error!(%error, "cannot apply host settings")).unwrap_or_default();
+        all.push(conditions::service_range(&self.overlaps, &usage.conflicts));
+        drop(shared);
+
+        let is_assigned = |ip: &IpAddr| network.address(*ip).is_some();
+        record.assigned =
+            advertised.iter().copied().filter(|ip| is_assigned(ip) || record.assigned.contains(ip)).collect();
+        all.push(conditions::node_address(record.assigned.iter().copied().find(|ip| !is_assigned(ip))));
+        save(record);
+
+        let others = network.external_addresses().map(|address| address.net.addr());
+        let others: BTreeSet<IpAddr> = others.filter(|ip| !advertised.contains(ip)).collect();
+        outputs.reporter.set_all(all, &self.overlaps, &Vec::from_iter(others));
+        let context = Context {
+            network: network.clone(),
+            node_ips: facts.node_ips.clone(),
+            peers: self.peers.clone(),
+            published: record.published.values().flatten().copied().collect(),
+            is_ipvs: options.is_ipvs,
+        };
+        outputs.firewall.send_modify(|shared| shared.1 = Some(context));
+    }
+}

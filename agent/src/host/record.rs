@@ -1,0 +1,101 @@
+//! The file `host.json` in the state directory: the host settings that the agent changed, so that a later run can tell
+//! them from an administrator's and `agent cleanup` can undo them, and the published ports that it last saw.
+
+use crate::host::forwarding::Enabled;
+use crate::plan::published::PublishedPort;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read as _};
+use std::net::IpAddr;
+use std::path::Path;
+
+const FILE: &str = "host.json";
+const TEMPORARY_FILE: &str = "host.json.tmp";
+const MAX_BYTES: u64 = 64 << 20;
+
+/// The file's content. Only `assigned` outlives a reboot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    boot_id: String,
+    /// The advertised addresses that an interface has had. This tells a removed address from one behind NAT.
+    pub assigned: BTreeSet<IpAddr>,
+    /// Where the agent enabled forwarding.
+    pub forwarding: Enabled,
+    /// The agent set `nf_conntrack_tcp_be_liberal`.
+    pub conntrack_liberal: bool,
+    /// The IPVS sysctls that the agent changed, by path, with their previous values.
+    pub ipvs_sysctls: BTreeMap<String, i64>,
+    /// Indexes of the bridge ports on which the agent enabled hairpin mode.
+    pub hairpin_ports: BTreeSet<u32>,
+    /// Published ports by container engine. With them, a restarted agent leaves its rules unchanged.
+    pub published: BTreeMap<String, Vec<PublishedPort>>,
+    /// Published ports that were found in the host's NAT rules.
+    pub discovered: Vec<PublishedPort>,
+}
+
+impl Record {
+    /// Reads the file. A missing or damaged one gives an empty record, and damage is logged.
+    #[must_use]
+    pub fn load(directory: &Path) -> Self {
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
+        let record = Self::read(&directory.join(FILE)).unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::error!(file = FILE, %error, "cannot read which host settings the agent changed");
+            }
+            Self::default()
+        });
+        if record.boot_id == boot_id { record } else { Self { boot_id, assigned: record.assigned, ..Self::default() } }
+    }
+
+    fn read(path: &Path) -> io::Result<Self> {
+        let file = std::fs::File::open(path)?.take(MAX_BYTES);
+        Ok(serde_json::from_reader(io::BufReader::new(file))?)
+    }
+
+    /// Replaces the file.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn save(&self, directory: &Path) -> io::Result<()> {
+        std::fs::write(directory.join(TEMPORARY_FILE), serde_json::to_vec(self)?)?;
+        std::fs::rename(directory.join(TEMPORARY_FILE), directory.join(FILE))
+    }
+
+    /// Deletes the file, if it exists.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn remove(directory: &Path) -> io::Result<()> {
+        match std::fs::remove_file(directory.join(FILE)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_settings_are_forgotten_at_a_reboot() {
+        let directory = tempfile::tempdir().unwrap();
+        let assigned = BTreeSet::from(["10.0.0.11".parse().unwrap()]);
+        let record = Record { assigned, conntrack_liberal: true, ..Record::load(directory.path()) };
+        record.save(directory.path()).unwrap();
+        assert_eq!(Record::load(directory.path()), record);
+        Record { boot_id: "earlier".into(), ..record.clone() }.save(directory.path()).unwrap();
+        assert_eq!(Record::load(directory.path()), Record { conntrack_liberal: false, ..record });
+    }
+
+    #[test]
+    fn a_damaged_file_gives_an_empty_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let empty = Record::load(directory.path());
+        for damaged in [&b""[..], b"{\"conntrack_liberal\": tr", b"\xff\xfe", b"[1]"] {
+            std::fs::write(directory.path().join(FILE), damaged).unwrap();
+            assert_eq!(Record::load(directory.path()), empty);
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Applies the host settings that Service traffic needs, reports on them, and undoes them: forwarding, routes, conntrack
+//! and hairpin mode. Every function acts on the calling thread's network namespace.
+
+use crate::host::conditions;
+use crate::host::forwarding::{Enabled, Forwarding};
+use crate::host::network::Network;
+use crate::host::record::Record;
+use crate::host::routes;
+use crate::host::usage::Usage;
+use crate::host::watch::{BRIDGE_NETFILTER, CONNTRACK_LIBERAL};
+use crate::kernel::linux::{RouteSocket, sysctl};
+use crate::plan::{Family, NodeFacts};
+use fairlead_proto::v1::HostCondition;
+use fairlead_proto::view::NamespacedName;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::IpAddr;
+
+/// What the settings depend on.
+pub struct Needs<'a> {
+    /// The host's network.
+    pub network: &'a Network,
+    /// The facts of the rules that the kernel has.
+    pub facts: &'a NodeFacts,
+    /// What the Services need.
+    pub usage: &'a Usage,
+    /// The families that have rules.
+    pub families: &'a [Family],
+    /// The agent may change settings. Otherwise it only reports on them.
+    pub may_change: bool,
+    /// The data plane has routes of its own.
+    pub has_own_routes: bool,
+}
+
+impl Needs<'_> {
+    /// Applies all settings and returns their conditions. `save` is called before a change that must be on record first.
+    pub fn apply(&self, record: &mut Record, save: impl FnOnce(&Record)) -> Vec<HostCondition> {
+        vec![self.forwarding(record, save), self.routes(), self.conntrack(record), self.hairpin(record)]
+    }
+
+    fn forwarding(&self, record: &mut Record, save: impl FnOnce(&Record)) -> HostCondition {
+        let guards = self.families.iter().filter_map(|family| self.facts.host.transit_guard(*family));
+        let wanted = Enabled::behind(guards);
+        // The host may have enabled forwarding since the guards were planned. That must not be undone.
+        Forwarding::read(self.network).release(&mut record.forwarding, self.network);
+        let before = std::mem::replace(&mut record.forwarding, wanted.clone());
+        if before != wanted {
+            save(record);
+        }
+        let error = wanted.apply(&before, self.network).err();
+        let now = Forwarding::read(self.network);
+        let has_address =
+            |family| self.network.addresses.iter().any(|address| Family::of(address.net.addr()) == family);
+        let disabled = self.families.iter().copied().find(|family| has_address(*family) && !now.is_enabled(*family));
+        conditions::forwarding(disabled, &self.usage.forwarded, error.as_ref())
+    }
+
+    fn routes(&self) -> HostCondition {
+        let has_default = |family| {
+            let mut defaults = self.network.routes.iter().filter(|route| route.destination.prefix_len() == 0);
+            defaults.any(|route| route.is_main && route.delivers && Family::of(route.destination.addr()) == family)
+        };
+        let unrouted: Vec<Family> = self.families.iter().copied().filter(|family| !has_default(*family)).collect();
+        // Not even looked at where a default route exists: there can be one per Service.
+        let external =
+            (!unrouted.is_empty()).then_some(&self.usage.external_ips).into_iter().flat_map(BTreeMap::values);
+        let external = external.flatten().filter(|ip| !self.facts.node_ips.contains(ip)).map(|ip| IpNet::from(*ip));
+        let destinations = self.facts.service_cidrs.iter().copied().chain(external);
+        let is_needed = |net: &IpNet| !self.has_own_routes && self.families.contains(&Family::of(net.addr()));
+        let plan = routes::plan(self.network, &self.facts.node_ips, destinations.filter(is_needed));
+
+        let none = BTreeMap::new();
+        let error = set_routes(self.network, if self.may_change { &plan.wanted } else { &none }).err();
+        // With policy routing, the route may be in another table.
+        let elsewhere = |net: &IpNet| {
+            self.network.routes.iter().any(|route| !route.is_main && route.delivers && route.destination.contains(net))
+        };
+        let not_added = plan.wanted.keys().filter(|net| (!self.may_change || error.is_some()) && !elsewhere(net));
+        let missing = plan.unreachable.iter().chain(not_added).next().map(|net| {
+            let mut addresses = self.facts.node_ips.iter().filter(|ip| Family::of(**ip) == Family::of(net.addr()));
+            let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
+            (*net, format!("ip route replace {net} dev {}", shlex::try_quote(name.unwrap_or("")).unwrap_or_default()))
+        });
+        conditions::route(missing, error.as_ref())
+    }
+
+    /// Conntrack does not translate a segment that it considers invalid. Whoever receives that segment answers with a reset,
+    /// which ends the connection. A rule could drop it, but cannot tell it from other programs' invalid packets.
+    fn conntrack(&self, record: &mut Record) -> HostCondition {
+        let is_strict = || sysctl::read(CONNTRACK_LIBERAL) == Some(0);
+        let mut written = Ok(());
+        if self.may_change && is_strict() {
+            written = sysctl::write(CONNTRACK_LIBERAL, 1);
+            record.conntrack_liberal = written.is_ok();
+        } else if !self.may_change && std::mem::take(&mut record.conntrack_liberal) {
+            written = sysctl::write(CONNTRACK_LIBERAL, 0);
+        }
+        conditions::conntrack(is_strict(), written.err().as_ref())
+    }
+
+    /// With `br_netfilter`, a container's packet that a Service sends back to it stays on the bridge. The bridge drops it
+    /// unless the container's port is in hairpin mode, which Docker leaves off while its userland proxy is in use.
+    fn hairpin(&self, record: &mut Record) -> HostCondition {
+        record.hairpin_ports.retain(|port| self.network.interfaces.contains_key(port));
+        let ports = if sysctl::is_on(BRIDGE_NETFILTER) { self.ports_without_hairpin() } else { Vec::new() };
+        for (port, services) in &ports {
+            let enabled = self.may_change.then(|| RouteSocket::open()?.set_hairpin(*port, true));
+            if !matches!(enabled, Some(Ok(()))) {
+                let name = self.network.name(*port).unwrap_or_default();
+                return conditions::hairpin(Some((name, services)), enabled.and_then(Result::err).as_ref());
+            }
+            record.hairpin_ports.insert(*port);
+        }
+        conditions::hairpin(None, None)
+    }
+
+    /// The bridge ports that lack hairpin mode and lead to an endpoint, with the endpoint's Services.
+    fn ports_without_hairpin(&self) -> Vec<(u32, BTreeSet<NamespacedName>)> {
+        let mut containers: BTreeMap<IpAddr, BTreeSet<NamespacedName>> = BTreeMap::new();
+        for (service, endpoints) in &self.usage.local {
+            for (protocol, endpoint) in &endpoints.targets {
+                if let Some(container) = self.facts.host.published.container(*protocol, *endpoint, &self.facts.node_ips)
+                {
+                    containers.entry(container.ip()).or_default().insert(service.clone());
+                }
+            }
+        }
+        let on_bridge = |ip: &IpAddr, bridge| self.network.connected(*ip).is_some_and(|own| own.interface == bridge);
+        let Some(Ok(mut socket)) = (!containers.is_empty()).then(RouteSocket::open) else { return Vec::new() };
+        let ports = self.network.interfaces.iter().filter_map(|(index, interface)| {
+            let port = interface.port.filter(|port| !port.hairpin)?;
+            containers.keys().find(|ip| on_bridge(ip, port.bridge))?;
+            // This fails if the container has just ended.
+            let addresses = socket.peer_addresses(port.peer_namespace?).ok()?;
+            let services =
+                addresses.iter().filter(|ip| on_bridge(ip, port.bridge)).find_map(|ip| containers.get(ip))?;
+            Some((*index, services.clone()))
+        });
+        ports.collect()
+    }
+}
+
+/// Makes `wanted` the only routes of Fairlead's.
+fn set_routes(network: &Network, wanted: &BTreeMap<IpNet, routes::Via>) -> io::Result<()> {
+    let installed = routes::installed(network);
+    if installed.is_empty() && wanted.is_empty() {
+        return Ok(());
+    }
+    let mut socket = RouteSocket::open()?;
+    for (net, _) in installed.iter().filter(|(net, via)| via.is_none() || wanted.get(net) != via.as_ref()) {
+        socket.delete_route(*net)?;
+    }
+    for (net, (interface, source)) in wanted.iter().filter(|(net, via)| installed.get(net) != Some(&Some(**via))) {
+        socket.add_route(*net, *interface, *source)?;
+    }
+    Ok(())
+}
+
+/// Undoes the recorded settings and removes Fairlead's routes.
+///
+/// # Errors
+/// The first setting that cannot be changed.
+pub fn undo(mut record: Record) -> io::Result<()> {
+    let mut socket = RouteSocket::open()?;
+    let network = socket.read()?;
+    Forwarding::read(&network).release(&mut record.forwarding, &network);
+    Enabled::default().apply(&record.forwarding, &network)?;
+    set_routes(&network, &BTreeMap::new())?;
+    if record.conntrack_liberal {
+        sysctl::write(CONNTRACK_LIBERAL, 0)?;
+    }
+    for (path, value) in
+        record.ipvs_sysctls.iter().filter(|(path, _)| path.starts_with("ipv4/vs/") && !path.contains('.'))
+    {
+        sysctl::read(path).map_or(Ok(()), |_| sysctl::write(path, *value))?;
+    }
+    let is_port = |index: &&u32| network.interfaces.get(index).is_some_and(|interface| interface.port.is_some());
+    record.hairpin_ports.iter().filter(is_port).try_for_each(|port| socket.set_hairpin(*port, false))
+}

@@ -1,0 +1,173 @@
+//! What the Services need from this host besides rules, kept up to date one Service at a time. Pure.
+
+use crate::plan::service::{Protocol, serves_dns};
+use crate::plan::{Family, NodeFacts};
+use fairlead_proto::v1::{Endpoint, ServiceItem};
+use fairlead_proto::view::{NamespacedName, ServiceView};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+/// Services that are sampled for the firewall check: ClusterIP Services, and those with external frontends.
+const MAX_SAMPLES: (usize, usize) = (64, 512);
+
+/// An endpoint's protocol, address and port.
+pub type Target = (Protocol, SocketAddr);
+
+/// The needs of all Services. Each map holds only the Services that have such a need.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// ClusterIPs that are not served because they lie in a network of the host.
+    pub conflicts: BTreeMap<NamespacedName, IpAddr>,
+    /// Endpoints at an address of this host.
+    pub local: BTreeMap<NamespacedName, LocalEndpoints>,
+    /// External and load balancer addresses.
+    pub external_ips: BTreeMap<NamespacedName, Vec<IpAddr>>,
+    /// Services whose external clients this node forwards to other hosts.
+    pub forwarded: BTreeSet<NamespacedName>,
+    /// A bounded selection of Services, to check the firewall with.
+    pub samples: BTreeMap<NamespacedName, Sample>,
+    /// Some Service did not fit into `samples`.
+    pub samples_are_partial: bool,
+}
+
+/// A Service's endpoints at an address of this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalEndpoints {
+    /// The endpoints.
+    pub targets: BTreeSet<Target>,
+    /// The traffic policies let other nodes connect to them.
+    pub used_by_other_nodes: bool,
+    /// The Service has a NodePort or an external address.
+    pub is_exposed: bool,
+}
+
+/// Typical traffic of a Service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Sample {
+    /// Per family and protocol, one ready endpoint on another host.
+    pub remote: Vec<Target>,
+    /// This node forwards external clients to them.
+    pub is_forwarded: bool,
+    /// NodePorts.
+    pub node_ports: Vec<(Protocol, u16)>,
+}
+
+impl Usage {
+    /// Records a Service, or its removal. Returns whether anything other than its sample changed.
+    pub fn note(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) -> bool {
+        let item = service.map(ServiceView::item).unwrap_or_default();
+        let endpoints = service.into_iter().flat_map(|service| service.endpoints.values());
+        let (local, remote) = split_endpoints(endpoints, facts);
+        let external_ips: Vec<IpAddr> = parse(&item.external_ips).chain(parse(&item.load_balancer_ips)).collect();
+        let node_ports = node_ports(&item);
+        let is_exposed = !node_ports.is_empty() || !external_ips.is_empty();
+        let is_forwarded = is_exposed && !item.external_local && !remote.is_empty();
+        let used_by_other_nodes = !item.internal_local || (is_exposed && !item.external_local);
+
+        let conflict = parse(&item.cluster_ips).find(|ip| facts.host.conflicts_with(*ip, serves_dns(&item)));
+        let local = (!local.is_empty()).then_some(LocalEndpoints { targets: local, used_by_other_nodes, is_exposed });
+        let mut changed = put(&mut self.conflicts, name, conflict);
+        changed |= put(&mut self.local, name, local);
+        changed |= put(&mut self.external_ips, name, Some(external_ips).filter(|ips| !ips.is_empty()));
+        changed |= if is_forwarded { self.forwarded.insert(name.clone()) } else { self.forwarded.remove(name) };
+
+        let remote = if item.internal_local && !is_forwarded { Vec::new() } else { remote };
+        let sample = (is_exposed || !remote.is_empty()).then_some(Sample { remote, is_forwarded, node_ports });
+        let limit = if is_exposed { MAX_SAMPLES.0 + MAX_SAMPLES.1 } else { MAX_SAMPLES.0 };
+        if sample.is_none() || self.samples.len() < limit || self.samples.contains_key(name) {
+            put(&mut self.samples, name, sample);
+        } else {
+            self.samples_are_partial = true;
+        }
+        changed
+    }
+}
+
+/// Returns whether the entry changed.
+fn put<T: PartialEq>(map: &mut BTreeMap<NamespacedName, T>, name: &NamespacedName, value: Option<T>) -> bool {
+    if map.get(name) == value.as_ref() {
+        return false;
+    }
+    match value {
+        Some(value) => map.insert(name.clone(), value),
+        None => map.remove(name),
+    };
+    true
+}
+
+fn parse(texts: &[String]) -> impl Iterator<Item = IpAddr> {
+    texts.iter().filter_map(|text| text.parse().ok())
+}
+
+fn node_ports(item: &ServiceItem) -> Vec<(Protocol, u16)> {
+    let ports = item.ports.iter().filter(|port| port.node_port != 0);
+    ports.filter_map(|port| Protocol::from_kubernetes(&port.protocol).zip(u16::try_from(port.node_port).ok())).collect()
+}
+
+/// Returns every endpoint at an address of this host, and a sample of the others.
+fn split_endpoints(endpoints: impl Iterator<Item = Endpoint>, facts: &NodeFacts) -> (BTreeSet<Target>, Vec<Target>) {
+    let (mut local, mut remote) = (BTreeSet::new(), BTreeMap::new());
+    for endpoint in endpoints {
+        let Ok(ip) = endpoint.address.parse::<IpAddr>() else { continue };
+        let ports = endpoint.ports.iter();
+        let ports =
+            ports.filter_map(|port| Protocol::from_kubernetes(&port.protocol).zip(u16::try_from(port.port).ok()));
+        for (protocol, port) in ports {
+            let target = (protocol, SocketAddr::new(ip, port));
+            if facts.node_ips.contains(&ip) {
+                local.insert(target);
+            } else if endpoint.ready {
+                remote.entry((Family::of(ip), protocol)).or_insert(target);
+            }
+        }
+    }
+    (local, remote.into_values().collect())
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use fairlead_proto::v1::{EndpointPort, ServicePort};
+    use fairlead_proto::view::EndpointList;
+
+    /// A Service at 10.96.0.80 with TCP endpoints on port 8080.
+    pub fn service(node_port: i32, endpoints: &[&str]) -> ServiceView {
+        let ports = vec![ServicePort { port: 80, node_port, ..ServicePort::default() }];
+        let item = ServiceItem { cluster_ips: vec!["10.96.0.80".into()], ports, ..ServiceItem::default() };
+        let mut list = EndpointList::default();
+        for address in endpoints {
+            let ports = vec![EndpointPort { port: 8080, ..EndpointPort::default() }];
+            list.insert(&Endpoint { address: (*address).into(), ready: true, ports, ..Endpoint::default() });
+        }
+        ServiceView::new(&item, list)
+    }
+
+    pub fn facts() -> NodeFacts {
+        NodeFacts { node_ips: vec!["10.0.0.11".parse().unwrap()], ..NodeFacts::default() }
+    }
+
+    #[test]
+    fn replacing_a_remote_endpoint_asks_nothing_of_the_host() {
+        let (mut usage, web) = (Usage::default(), NamespacedName::new("default", "web"));
+        assert!(usage.note(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.12"])), &facts()));
+        assert!(usage.forwarded.contains(&web));
+        assert_eq!(usage.local[&web].targets, [(Protocol::Tcp, "10.0.0.11:8080".parse().unwrap())].into());
+        assert!(!usage.note(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.13"])), &facts()));
+        assert!(usage.note(&web, None, &facts()));
+        assert!(usage.local.is_empty() && usage.forwarded.is_empty() && usage.samples.is_empty());
+    }
+
+    #[test]
+    fn samples_are_bounded_and_keep_room_for_node_ports() {
+        let mut usage = Usage::default();
+        for number in 0..100 {
+            usage.note(
+                &NamespacedName::new("default", number.to_string()),
+                Some(&service(0, &["10.0.0.12"])),
+                &facts(),
+            );
+        }
+        usage.note(&NamespacedName::new("default", "web"), Some(&service(30080, &["10.0.0.12"])), &facts());
+        assert_eq!((usage.samples.len(), usage.samples_are_partial), (MAX_SAMPLES.0 + 1, true));
+    }
+}

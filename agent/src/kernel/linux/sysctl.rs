@@ -1,0 +1,27 @@
+//! Network sysctls of the calling thread's network namespace. Paths are relative to `/proc/sys/net`.
+
+use std::io;
+use std::path::Path;
+
+const ROOT: &str = "/proc/sys/net";
+
+/// The value of a numeric sysctl; `None` if the kernel does not have it.
+#[must_use]
+pub fn read(path: &str) -> Option<i64> {
+    std::fs::read_to_string(Path::new(ROOT).join(path)).ok()?.trim().parse().ok()
+}
+
+/// True if a sysctl exists and is not 0.
+#[must_use]
+pub fn is_on(path: &str) -> bool {
+    read(path).is_some_and(|value| value != 0)
+}
+
+/// Sets a sysctl.
+///
+/// # Errors
+/// The system's, with the path in the message.
+pub fn write(path: &str, value: i64) -> io::Result<()> {
+    let written = std::fs::write(Path::new(ROOT).join(path), value.to_string());
+    written.map_err(|error| io::Error::new(error.kind(), format!("cannot write {ROOT}/{path}: {error}")))
+}
