@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval for polling iptables-legacy.
 const LEGACY_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval grows to this many times the duration of a slow poll.
+const POLL_FACTOR: u32 = 10;
 /// Interval for syncing the accept chain although no change was announced.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Shortest time between two rounds of either activity.
@@ -73,7 +75,7 @@ impl Firewall {
             changes.send_replace(());
             let took = begun.elapsed();
             sleep(MIN_PAUSE.max(took)).await;
-            let interval = if must_poll { LEGACY_INTERVAL.max(took * PAUSE_FACTOR) } else { RESYNC_INTERVAL };
+            let interval = if must_poll { LEGACY_INTERVAL.max(took * POLL_FACTOR) } else { RESYNC_INTERVAL };
             // A legacy table can appear at any time. Looking for one only reads a file.
             let legacy_appears = async {
                 loop {
