@@ -65,6 +65,7 @@ const UNRENDERED: &[&str] = &[
     "ObjectMeta.last_applied",
     "ObjectMeta.managed_fields",
     "Namespace.extra_json",
+    "Node.host_report",
     "Node.extra_json",
     "Pod.extra_json",
     "Service.extra_json",

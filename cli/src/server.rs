@@ -14,7 +14,7 @@ use fairlead_server::upkeep::space::Limits;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -24,6 +24,8 @@ const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 86_400);
 /// Between two backups, and how many are kept, if nobody says.
 const BACKUP_EVERY: Duration = Duration::from_secs(3_600);
 const BACKUP_KEEP: usize = 24;
+/// The settings file that the packaged systemd unit names.
+const USUAL_SETTINGS: &str = "/etc/fairlead/server.toml";
 
 /// Run a server. With --config FILE the same settings come from a TOML file (names as the flags').
 #[derive(Args, Deserialize, Default)]
@@ -233,6 +235,7 @@ fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_serv
         tls: None,
         join: None,
         opened: None,
+        find_overlaps: Some(fairlead_agent::host::find_overlaps),
     })
 }
 
@@ -275,6 +278,15 @@ fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_s
         token,
         audit_log: args.audit_log.clone().or_else(|| file.audit_log.clone()),
     })
+}
+
+/// Returns the Service range that a server on this host is configured with, by its variable or its usual settings file.
+pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
+    if let Ok(text) = std::env::var("FAIRLEAD_SERVICE_CIDR") {
+        return text.parse().map(Some).context("FAIRLEAD_SERVICE_CIDR");
+    }
+    let file: ServerArgs = settings::of_running(None, Path::new(USUAL_SETTINGS))?;
+    Ok(file.service_cidr)
 }
 
 /// The ranges of ClusterIPs; host bits are an error rather than a surprise.

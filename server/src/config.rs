@@ -3,6 +3,7 @@
 use crate::dns;
 use crate::http::RenderMetrics;
 use crate::machine::ranges::Cidrs;
+use crate::overlaps::FindOverlaps;
 use crate::upkeep::backups::Schedule;
 use crate::upkeep::space::Limits;
 use fairlead_proto::token::JoinToken;
@@ -59,6 +60,8 @@ pub struct Config {
     pub backups: Option<Schedule>,
     /// Told when listeners and storage are open.
     pub opened: Option<Arc<Notify>>,
+    /// Examines this host's networks; `None` if Service traffic never reaches this host's network namespace.
+    pub find_overlaps: Option<FindOverlaps>,
 }
 
 /// How a server comes by its certificates.

@@ -17,6 +17,7 @@ pub mod machine;
 pub mod metrics;
 pub mod names;
 pub mod nodes;
+pub mod overlaps;
 pub mod pki;
 pub mod raft;
 pub mod seats;

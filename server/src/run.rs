@@ -24,6 +24,7 @@ use crate::machine::MACHINE_VERSION;
 use crate::metrics;
 use crate::names;
 use crate::nodes::{Nodes, PeerFace};
+use crate::overlaps::{self, StartupGate};
 use crate::pki::Purpose;
 use crate::pki::keeper::{Keeper, PkiConfig, PkiError};
 use crate::pki::listener::{HttpListener, Port, Security, connections};
@@ -110,6 +111,7 @@ async fn serve(
     let objects = ObjectsService::new(consensus.clone(), writer.clone(), serving.clone());
     let objects = objects.allowing_external_ips(config.external_ip_cidrs.clone()).audited(secured.audit.clone());
     let objects = objects.within(spawn_upkeep(&mut tasks, &config, (&consensus, &nodes), &serving));
+    let objects = objects.behind(spawn_overlaps(&mut tasks, &config, &consensus, &serving));
     let access = AccessService {
         consensus: consensus.clone(),
         writer: writer.clone(),
@@ -226,6 +228,19 @@ fn spawn_upkeep(
         tasks.spawn_quiet("backups", kept);
     }
     space
+}
+
+/// Starts the task that stores this host's overlaps with the Service range.
+fn spawn_overlaps(
+    tasks: &mut Tasks,
+    config: &Config,
+    consensus: &Consensus,
+    serving: &CancellationToken,
+) -> StartupGate {
+    let Some(find) = config.find_overlaps else { return StartupGate::default() };
+    let gate = StartupGate::closed();
+    tasks.spawn_quiet("overlaps", overlaps::run(consensus.clone(), find, gate.clone(), serving.clone()));
+    gate
 }
 
 /// What makes the ports secure, or nothing.

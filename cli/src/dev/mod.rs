@@ -263,6 +263,7 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
         tls: None,
         join: None,
         opened: None,
+        find_overlaps: (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps),
     })
 }
 

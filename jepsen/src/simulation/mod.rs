@@ -95,6 +95,7 @@ fn server(number: u8, dir: &Path) -> fairlead_server::Config {
         limits: fairlead_server::upkeep::space::Limits { min_free: 0, ..Default::default() },
         backups: None,
         opened: None,
+        find_overlaps: None,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The validated vocabulary: keys, revisions, problems. What a wire message may still get wrong, a model type can't.
 
 pub mod annotations;
+pub mod host;
 mod object;
 pub mod selector;
 pub mod workload;

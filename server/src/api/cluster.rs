@@ -12,6 +12,7 @@ use crate::watch::happened;
 use crate::write::now_ms;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::Key;
+use fairlead_proto::model::host::stored_report;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{
     DataplaneQuery, DataplaneRequest, DataplaneResponse, Endpoint, HeadlessService, HistoryEvent, HistoryRequest,
@@ -74,9 +75,10 @@ impl ClusterService {
         });
         let local = local_dataplane(&self.sessions, &request);
         let (mut nodes, answers) = tokio::join!(local, futures::future::join_all(asked));
-        let seen: BTreeSet<String> = nodes.iter().map(|node| node.node.clone()).collect();
-        nodes.extend(answers.into_iter().flatten().flatten().filter(|node| !seen.contains(&node.node)));
-        nodes.sort_by(|a, b| a.node.cmp(&b.node));
+        nodes.extend(answers.into_iter().flatten().flatten());
+        // After an address change, one member may still hold the node's dead stream. The one that answered counts.
+        nodes.sort_by(|a, b| (&a.node, a.answer.is_none()).cmp(&(&b.node, b.answer.is_none())));
+        nodes.dedup_by(|later, first| later.node == first.node);
         if nodes.is_empty() && !request.node.is_empty() {
             return Err(Status::not_found(self.absence(&request.node)));
         }
@@ -145,7 +147,10 @@ impl cluster_server::Cluster for ClusterService {
             ..MemberStatus::default()
         }));
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        let board = self.nodes.board().await;
+        let mut board = self.nodes.board().await;
+        for node in &mut board.nodes {
+            node.host_conditions = snapshot.state.node(&node.name).map(stored_report).unwrap_or_default().conditions;
+        }
         // What several say is said once.
         let alarms = members.iter().flat_map(|member| &member.alarms).chain(&board.alarms).cloned();
         let alarms: BTreeSet<String> = alarms.collect();
@@ -159,6 +164,7 @@ impl cluster_server::Cluster for ClusterService {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_domain: self.sessions.cluster_domain.clone(),
             machine_version: snapshot.state.machine_version(),
+            service_cidr: snapshot.state.settings().service_cidr.clone(),
         }))
     }
 

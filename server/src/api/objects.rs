@@ -12,6 +12,7 @@ use crate::api::turns::{Turn, Turns};
 use crate::audit::Audit;
 use crate::machine::{Snapshot, apply};
 use crate::metrics::kept;
+use crate::overlaps::StartupGate;
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::upkeep::space::Space;
@@ -59,6 +60,7 @@ pub struct ObjectsService {
     pub(super) audit: Option<Arc<Audit>>,
     pub(super) space: Space,
     turns: Turns,
+    gate: StartupGate,
 }
 
 impl ObjectsService {
@@ -73,6 +75,7 @@ impl ObjectsService {
             audit: None,
             space: Space::default(),
             turns: Turns::default(),
+            gate: StartupGate::default(),
         }
     }
 
@@ -87,6 +90,13 @@ impl ObjectsService {
     #[must_use]
     pub fn within(mut self, space: Space) -> Self {
         self.space = space;
+        self
+    }
+
+    /// With a gate that writes of Services wait for.
+    #[must_use]
+    pub fn behind(mut self, gate: StartupGate) -> Self {
+        self.gate = gate;
         self
     }
 
@@ -150,6 +160,9 @@ impl ObjectsService {
     }
 
     async fn write(&self, (who, options): Asked<'_>, command: command::Kind) -> Result<Outcome, Status> {
+        if is_service_write(&command) {
+            self.gate.pass().await;
+        }
         let outcome = if options.dry_run {
             // The same function on a copy that nobody keeps.
             let mut copy = self.read().await?.state.clone();
@@ -437,6 +450,10 @@ impl objects_server::Objects for ObjectsService {
         tokio::spawn(watcher.run(self.consensus.subscribe(), lost, self.cancel.clone()));
         Ok(Response::new(ReceiverStream::new(answers).map(|answer| answer?.message()).boxed()))
     }
+}
+
+fn is_service_write(command: &command::Kind) -> bool {
+    matches!(command, command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| it.as_service().is_some()))
 }
 
 /// Nodes are few, and are taken out of service where nothing else can be written.

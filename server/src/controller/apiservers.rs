@@ -93,7 +93,7 @@ fn metadata(uid: String) -> ObjectMeta {
 
 /// As kube-apiserver makes it (pkg/controlplane/controller/kubernetesservice).
 fn kubernetes(state: &State, uid: String) -> Service {
-    let free = |address: &IpAddr| state.service_at(*address).is_none();
+    let free = |address: &IpAddr| state.service_at(*address).is_none() && state.reservations(*address).next().is_none();
     let ranges = state.settings().service_cidr.parse::<Cidrs>().ok();
     let first = ranges.and_then(|ranges| address(&ranges.first())).filter(free);
     let port = ServicePort {
@@ -254,6 +254,14 @@ mod tests {
         let mut world = World::new();
         world.create(service(NAME));
         assert_eq!(write(&mut world, &["10.0.0.1:7443"]), 0);
+    }
+
+    #[test]
+    fn another_address_is_taken_if_a_host_uses_the_first() {
+        let mut world = World::newest();
+        world.node_up("n1", "10.96.0.1");
+        write(&mut world, &["10.0.0.1:7443"]);
+        assert_ne!(world.service(NAME).spec.unwrap().cluster_ip, "10.96.0.1");
     }
 
     #[test]

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     fn lease(node: &str) -> LeaseEpoch {
-        LeaseEpoch { node: node.into(), epoch: 1, expired: false, grace_seconds: 5 }
+        LeaseEpoch { node: node.into(), epoch: 1, grace_seconds: 5, ..LeaseEpoch::default() }
     }
 
     fn heard(ago: u64, now: Instant) -> Word {

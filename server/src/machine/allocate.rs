@@ -101,13 +101,27 @@ impl Pool {
     /// around its end; then the same in the static band. `None`: the pool is full.
     #[must_use]
     pub fn next(&self, seed: u64) -> Option<u128> {
+        self.next_except(seed, |_| None)
+    }
+
+    /// Like [`Self::next`], but skips excluded blocks. `excluded` returns the last number of the block that contains a number.
+    fn next_except(&self, seed: u64, mut excluded: impl FnMut(u128) -> Option<u128>) -> Option<u128> {
         if self.first > self.last {
             return None;
         }
-        let upper = self.next_within(self.dynamic, self.last, seed);
-        upper.or_else(|| {
-            (self.first < self.dynamic).then(|| self.next_within(self.first, self.dynamic - 1, seed)).flatten()
-        })
+        let mut first_between = |mut from: u128, to: u128| loop {
+            let number = self.free_from(from).filter(|number| *number <= to)?;
+            match excluded(number) {
+                Some(last) => from = last.max(number).checked_add(1)?,
+                None => return Some(number),
+            }
+        };
+        let mut next_within = |low: u128, high: u128| {
+            let hint = low + u128::from(seed) % (high - low + 1);
+            first_between(hint, high).or_else(|| first_between(low, hint.checked_sub(1)?))
+        };
+        let upper = next_within(self.dynamic, self.last);
+        upper.or_else(|| (self.first < self.dynamic).then(|| next_within(self.first, self.dynamic - 1)).flatten())
     }
 
     /// Taken numbers.
@@ -118,12 +132,6 @@ impl Pool {
         }
         let free = self.free.iter().map(|(end, start)| end - start + 1).sum::<u128>();
         self.last - self.first + 1 - free
-    }
-
-    fn next_within(&self, low: u128, high: u128, seed: u64) -> Option<u128> {
-        let hint = low + u128::from(seed) % (high - low + 1);
-        let found = self.free_from(hint).filter(|number| *number <= high);
-        found.or_else(|| self.free_from(low).filter(|number| *number < hint))
     }
 
     /// The smallest free number at or above one.
@@ -179,6 +187,12 @@ impl Addresses {
         self.net.map_or("IPv4", |net| family_of(net.addr()))
     }
 
+    /// The CIDR; `None` before the cluster is founded.
+    #[must_use]
+    pub fn network(&self) -> Option<IpNet> {
+        self.net
+    }
+
     /// The CIDR as text.
     #[must_use]
     pub fn range(&self) -> String {
@@ -210,7 +224,16 @@ impl Addresses {
     /// The address that a dynamic request gets; `None`: the range is full.
     #[must_use]
     pub fn next(&self, seed: u64) -> Option<IpAddr> {
-        let number = self.pool.next(seed)?;
+        self.address(self.pool.next(seed)?)
+    }
+
+    /// Like [`Self::next`], but skips the networks that `excluded` returns for an address, each in one step.
+    pub fn next_except(&self, seed: u64, mut excluded: impl FnMut(IpAddr) -> Option<IpNet>) -> Option<IpAddr> {
+        let last_excluded = |at: u128| Some(number(excluded(self.address(at)?)?.broadcast()));
+        self.address(self.pool.next_except(seed, last_excluded)?)
+    }
+
+    fn address(&self, number: u128) -> Option<IpAddr> {
         match self.net? {
             IpNet::V4(_) => u32::try_from(number).ok().map(|bits| IpAddr::V4(Ipv4Addr::from(bits))),
             IpNet::V6(_) => Some(IpAddr::V6(Ipv6Addr::from(number))),

@@ -10,7 +10,8 @@ use crate::machine::conflicts::{CIDR_CONFLICT, address_conflict};
 use crate::machine::ranges::{Stack, family_of};
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::{
-    Condition, Container, Endpoint, EndpointPort, Endpoints, Node, ObjectMeta, Pod, Service, ServicePort, int_or_string,
+    Condition, Container, ContainerPort, Endpoint, EndpointPort, Endpoints, Node, ObjectMeta, Pod, Service,
+    ServicePort, int_or_string,
 };
 use std::net::IpAddr;
 
@@ -19,15 +20,24 @@ const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 /// Label with a node's zone, as in Kubernetes.
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
+/// The cluster's settings that endpoints depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// The cluster's address families.
+    pub stack: Stack,
+    /// A container port's `hostIP` counts. True from machine version 9 on.
+    pub host_ips: bool,
+}
+
 /// The whole record of a service: metadata has name, namespace and labels only.
 pub fn derive<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,
     nodes: impl Fn(&str) -> Option<&'a Node>,
-    stack: Stack,
+    rules: Rules,
 ) -> Endpoints {
-    let of_pod = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), stack);
-    record(service, pods.flat_map(of_pod).collect(), stack)
+    let of_pod = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
+    record(service, pods.flat_map(of_pod).collect(), rules.stack)
 }
 
 /// The record of a service's pods with these endpoints.
@@ -63,7 +73,8 @@ pub fn selects(service: &Service, pod: &Pod) -> bool {
 
 /// What a pod contributes to a service; `node` is the pod's node if that exists.
 #[must_use]
-pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, stack: Stack) -> Vec<Endpoint> {
+pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: Rules) -> Vec<Endpoint> {
+    let stack = rules.stack;
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
@@ -77,14 +88,41 @@ pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, stack: Stack
             && !has_condition(pod_conditions(pod), address_conflict(*address, stack))
     };
     let addresses = pod_addresses(pod, stack).into_iter().filter(served);
-    addresses.filter_map(|address| endpoint(service, pod, node, address)).collect()
+    addresses.filter_map(|address| endpoint(service, pod, node, Location::of(pod, node, address, rules))).collect()
+}
+
+/// One of a pod's addresses, and how its ports are reached there.
+#[derive(Clone, Copy)]
+struct Location {
+    address: IpAddr,
+    /// The address belongs to the pod's host, so published ports are reached at their `hostPort`.
+    at_node: bool,
+    /// See [`Rules::host_ips`].
+    host_ips: bool,
+}
+
+impl Location {
+    fn of(pod: &Pod, node: Option<&Node>, address: IpAddr, rules: Rules) -> Self {
+        let is_nodes = node.is_some_and(|node| has_address(node, address));
+        let at_node = is_nodes || (rules.host_ips && is_published_at(pod, address));
+        Self { address, at_node, host_ips: rules.host_ips }
+    }
+
+    /// Orders the mappings of one container port: the one bound to this address first, then one bound to all addresses.
+    fn rank(self, port: &ContainerPort) -> u8 {
+        match port.host_ip.parse::<IpAddr>() {
+            _ if !self.host_ips => 0,
+            Ok(bound) if bound == self.address => 0,
+            Ok(bound) if !bound.is_unspecified() || bound.is_ipv4() != self.address.is_ipv4() => 2,
+            _ => 1,
+        }
+    }
 }
 
 /// The endpoint at one of the pod's addresses.
-fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, address: IpAddr) -> Option<Endpoint> {
+fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location) -> Option<Endpoint> {
     let publish = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
-    let at_node = node.is_some_and(|node| has_address(node, address));
-    if !at_node && node.is_some_and(is_conflicted) {
+    if !location.at_node && node.is_some_and(is_conflicted) {
         return None;
     }
     let metadata = pod.metadata.as_ref()?;
@@ -95,11 +133,11 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, address: IpAddr) 
     let named =
         spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
     let ports = service.spec.iter().flat_map(|spec| &spec.ports);
-    let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, at_node)).collect();
+    let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, location)).collect();
     // Most have one, and a new vector has room for four: of a large cluster's memory, megabytes.
     ports.shrink_to_fit();
     Some(Endpoint {
-        address: address.to_string(),
+        address: location.address.to_string(),
         node_name: node_of(pod).unwrap_or_default().to_owned(),
         zone: node.and_then(|node| node.metadata.as_ref()?.labels.get(ZONE_LABEL).cloned()).unwrap_or_default(),
         hostname: named.map(|spec| spec.hostname.clone()).unwrap_or_default(),
@@ -199,7 +237,7 @@ fn has_address(node: &Node, address: IpAddr) -> bool {
 }
 
 /// `None`: a named port that the pod lacks.
-fn endpoint_port(port: &ServicePort, pod: &Pod, at_node: bool) -> Option<EndpointPort> {
+fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<EndpointPort> {
     let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
     let protocol = protocol(&port.protocol);
     let number = match target {
@@ -213,16 +251,26 @@ fn endpoint_port(port: &ServicePort, pod: &Pod, at_node: bool) -> Option<Endpoin
         _ => port.port,
     };
     let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
-    let published = containers(pod)
-        .flat_map(|one| &one.ports)
-        .find(|one| one.container_port == number && self::protocol(&one.protocol) == protocol && one.host_port != 0)
-        .filter(|_| at_node && !host_network);
+    let published = host_ports(pod)
+        .filter(|one| one.container_port == number && self::protocol(&one.protocol) == protocol)
+        .min_by_key(|one| location.rank(one))
+        .filter(|_| location.at_node && !host_network);
     Some(EndpointPort {
         name: port.name.clone(),
         port: published.map_or(number, |one| one.host_port),
         protocol: protocol.to_owned(),
         app_protocol: port.app_protocol.clone(),
     })
+}
+
+/// Returns the container ports that are published on the host.
+pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
+    containers(pod).flat_map(|one| &one.ports).filter(|port| port.host_port != 0)
+}
+
+/// Returns true if the pod publishes a port with this address as its `hostIP`.
+pub(super) fn is_published_at(pod: &Pod, address: IpAddr) -> bool {
+    host_ports(pod).any(|port| port.host_ip.parse::<IpAddr>() == Ok(address))
 }
 
 /// Containers whose ports count: also init containers that keep running beside the others.

@@ -208,6 +208,16 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Marks the endpoints that change when [`derive::Rules::host_ips`] comes into force. Reads every pod, once per cluster.
+    pub(super) fn mark_pods_at_host_ips(&mut self) {
+        let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
+        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
+        let pods: Vec<ObjectRef> = pods.collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+        }
+    }
+
     fn mark_services_of(&mut self, pod: &Pod) {
         let Some(metadata) = &pod.metadata else {
             return;
@@ -316,7 +326,7 @@ impl<'a> Draft<'a> {
     fn derive_whole(&self, service: &Service) -> Endpoints {
         let pods = self.state.pods_for(service);
         let pods = pods.iter().filter_map(|object| object.as_pod());
-        derive::derive(service, pods, |name| node(self.state, name), self.state.stack())
+        derive::derive(service, pods, |name| self.state.node(name), self.state.rules())
     }
 
     /// The record with only some pods' endpoints made anew: as each depends on its pod alone, it equals a whole one.
@@ -326,8 +336,8 @@ impl<'a> Draft<'a> {
         let anew = |name: &String| {
             let pod = self.state.get(&Key::new(Kind::Pod, namespace, name));
             let Some(pod) = pod.as_ref().and_then(|object| object.as_pod()) else { return Vec::new() };
-            let node = derive::node_of(pod).and_then(|name| node(self.state, name));
-            derive::endpoints(service, pod, node, stack)
+            let node = derive::node_of(pod).and_then(|name| self.state.node(name));
+            derive::endpoints(service, pod, node, self.state.rules())
         };
         let kept = slices::own(old).filter(|endpoint| !pods.contains(&endpoint.pod_name)).cloned();
         derive::record(service, kept.chain(pods.iter().flat_map(anew)).collect(), stack)
@@ -345,10 +355,6 @@ impl<'a> Draft<'a> {
         };
         record
     }
-}
-
-fn node<'a>(state: &'a State, name: &str) -> Option<&'a Node> {
-    state.peek(&Key::new(Kind::Node, "", name)).and_then(|object| object.as_node())
 }
 
 /// A uid for a record that servers made: nobody proposed it, so it is a function of its service's.

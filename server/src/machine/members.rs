@@ -3,8 +3,10 @@
 
 use crate::machine::draft::Draft;
 use crate::machine::{Done, State, outcome};
-use fairlead_proto::internal::v1::{Member, Rejection, RemoveMember, SetDrained, SetMember, rejection::Code};
-use fairlead_proto::model::Invalid;
+use fairlead_proto::internal::v1::{
+    Member, Rejection, RemoveMember, SetDrained, SetMember, SetMemberOverlaps, rejection::Code,
+};
+use fairlead_proto::model::{Invalid, host};
 use fairlead_proto::v1::WriteEffect;
 
 /// An id for a member of this name that nobody has or had: `first` if it is free, else the first free one that `again`
@@ -23,14 +25,29 @@ pub(super) fn set(draft: &mut Draft<'_>, set: &SetMember) -> Result<Done, Reject
     }
     if set.join {
         let taken = |other: &Member| other.id == member.id || other.name == member.name;
-        let told = |member: &Member| Member { drained: false, ..member.clone() };
-        if draft.state.members().any(|other| taken(other) && told(other) != told(member)) {
+        if draft.state.members().any(|other| taken(other) && identity(other) != identity(member)) {
             return Err(refused(Code::AlreadyExists, format!("a member is called {} already", member.name)));
         }
     }
     // Whether it may lead is not its own to tell.
     let drained = draft.state.members().any(|known| known.id == member.id && known.drained);
-    Ok(Done::configured(draft.state.set_member(Member { drained, ..member.clone() })))
+    let overlaps = draft.state.member(member.id).map(|known| known.overlaps.clone()).unwrap_or_default();
+    Ok(Done::configured(draft.state.set_member(Member { drained, overlaps, ..member.clone() })))
+}
+
+/// Returns the part of a member's record that `SetMember` sets.
+#[must_use]
+pub fn identity(member: &Member) -> Member {
+    Member { drained: false, overlaps: Vec::new(), ..member.clone() }
+}
+
+/// Replaces the networks of a member's host that overlap a Service range.
+pub(super) fn set_overlaps(draft: &mut Draft<'_>, set: &SetMemberOverlaps) -> Result<Done, Rejection> {
+    let Some(member) = draft.state.member(set.id).cloned() else {
+        return Err(refused(Code::NotFound, format!("there is no member {}", set.id)));
+    };
+    let overlaps = host::normalize_overlaps(&set.overlaps);
+    Ok(Done::configured(draft.state.set_member(Member { overlaps, ..member })))
 }
 
 /// A member is not to lead, or may again.

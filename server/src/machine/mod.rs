@@ -17,13 +17,16 @@ mod delete;
 pub mod derive;
 mod draft;
 mod families;
+pub mod hosts;
 pub mod members;
 mod nodes;
 mod outcome;
 mod packed;
 mod put;
 pub mod ranges;
+mod readdress;
 pub(crate) mod records;
+pub mod reservations;
 mod service;
 pub mod slices;
 mod state;
@@ -260,9 +263,13 @@ pub fn apply(state: &mut State, entry: Entry) -> Applied {
     let command = command.and_then(|command| command.kind);
     // A clone costs nothing, but what is changed while there is one is copied first. Puts reject before they write.
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
+    let used_host_ips = state.rules().host_ips;
     let mut draft = Draft::new(state);
     let mut applied = match execute(&mut draft, command) {
         Ok(done) => {
+            if draft.state.rules().host_ips != used_host_ips {
+                draft.mark_pods_at_host_ips();
+            }
             draft.settle();
             let applied = draft.finish(&by.into());
             Applied { outcome: done.outcome(state.revision()), object: done.object, ..applied }
@@ -322,11 +329,13 @@ fn execute(draft: &mut Draft<'_>, command: Option<command::Kind>) -> Result<Done
         command::Kind::Put(put) => put::put(draft, put),
         command::Kind::Delete(delete) => delete::delete(draft, &delete),
         command::Kind::ReportPods(report) => nodes::report_pods(draft, &report),
+        command::Kind::ReportHost(report) => hosts::report_host(draft, &report),
         command::Kind::NodeUp(up) => nodes::node_up(draft, &up),
         command::Kind::ExpireNode(expire) => Ok(nodes::expire_node(draft, &expire)),
         command::Kind::SetMember(set) => members::set(draft, &set),
         command::Kind::RemoveMember(remove) => members::remove(draft, &remove),
         command::Kind::SetDrained(set) => members::set_drained(draft, &set),
+        command::Kind::SetMemberOverlaps(set) => members::set_overlaps(draft, &set),
         command::Kind::SetMachineVersion(set) => Ok(Done::configured(draft.state.raise_machine_version(set.version))),
         command::Kind::InitCluster(init) => init_cluster(draft, &init),
         command::Kind::PutAccess(put) => access::put(draft, &put),

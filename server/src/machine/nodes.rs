@@ -9,11 +9,12 @@ use crate::machine::delete::{Removable, removable};
 use crate::machine::derive;
 use crate::machine::draft::Draft;
 use crate::machine::ranges::{Stack, family_of};
-use crate::machine::{Done, State, outcome};
+use crate::machine::version::HOST_NETWORKS;
+use crate::machine::{Done, State, hosts, outcome, readdress};
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::v1::{Condition, Kind, Node, NodeAddress, ObjectMeta, Pod, PodIp, WriteEffect};
+use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEffect};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -33,9 +34,13 @@ pub(super) fn node_up(draft: &mut Draft<'_>, up: &NodeUp) -> Result<Done, Reject
         Some(node) => node.clone(),
         None => new_node(up, &now),
     };
+    let old_addresses = hosts::primary_addresses(&node);
     refresh(&mut node, up, &now);
     let lease_changed = open_lease(draft, up);
     let written = draft.write(node.into());
+    if draft.state.machine_version() >= HOST_NETWORKS {
+        readdress::follow_node(draft, &up.node, &old_addresses, &up.addresses);
+    }
     let effect = match (&current, &written) {
         (None, _) => WriteEffect::Created,
         (Some(_), Some(_)) => WriteEffect::Configured,
@@ -84,8 +89,7 @@ pub(super) fn report_pods(draft: &mut Draft<'_>, report: &ReportPods) -> Result<
     if !draft.state.is_live(&report.node) {
         return Err(outcome::conflict(&node, "it has no live lease; its agent must say hello before it reports pods"));
     }
-    let host_ips =
-        draft.state.peek(&node).and_then(|object| object.as_node()).map(internal_addresses).unwrap_or_default();
+    let host_ips = draft.state.node(&report.node).map(hosts::primary_addresses).unwrap_or_default();
     let mut changed = false;
     for reported in &report.pods {
         let key = Key::new(Kind::Pod, &reported.namespace, &reported.name);
@@ -201,10 +205,8 @@ fn refresh(node: &mut Node, up: &NodeUp, now: &str) {
             spec.pod_cidrs = cidrs;
         }
     }
+    hosts::set_primary_addresses(node, &up.node, &up.addresses);
     let status = node.status.get_or_insert_default();
-    let address = |r#type: &str, address: &String| NodeAddress { r#type: r#type.to_owned(), address: address.clone() };
-    let addresses = up.addresses.iter().map(|one| address("InternalIP", one));
-    status.addresses = addresses.chain([address("Hostname", &up.node)]).collect();
     set_condition(
         &mut status.conditions,
         condition(("Ready", "True", "AgentReady", "the node's agent renews its lease"), now),
@@ -216,17 +218,13 @@ fn open_lease(draft: &mut Draft<'_>, up: &NodeUp) -> bool {
     let grace_seconds = if up.grace_seconds == 0 { GRACE_SECONDS } else { up.grace_seconds };
     let old = draft.state.lease(&up.node).cloned();
     let epoch = old.as_ref().filter(|lease| !lease.expired).map_or(draft.state.applied_entries(), |lease| lease.epoch);
-    let lease = LeaseEpoch { node: up.node.clone(), epoch, expired: false, grace_seconds };
+    let stream = if draft.state.machine_version() >= HOST_NETWORKS { up.uid.clone() } else { String::new() };
+    let lease = LeaseEpoch { node: up.node.clone(), epoch, expired: false, grace_seconds, stream };
     let changed = old.as_ref() != Some(&lease);
     if changed {
         draft.put_lease(lease);
     }
     changed
-}
-
-fn internal_addresses(node: &Node) -> Vec<String> {
-    let addresses = node.status.iter().flat_map(|status| &status.addresses);
-    addresses.filter(|one| one.r#type == "InternalIP").map(|one| one.address.clone()).collect()
 }
 
 fn condition((name, status, reason, message): (&str, &str, &str, &str), now: &str) -> Condition {

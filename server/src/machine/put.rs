@@ -82,7 +82,8 @@ fn create(draft: &mut Draft<'_>, key: &Key, mut object: Object) -> Result<Done, 
         Some(object::Kind::Namespace(it)) => it.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
         Some(object::Kind::Event(_)) => check_room_for_events(draft, key)?,
         Some(object::Kind::EndpointSlice(it)) => check_room_for_slice(draft, (key, it), true)?,
-        Some(object::Kind::Pod(_) | object::Kind::Node(_)) | None => {}
+        Some(object::Kind::Node(it)) => it.host_report.clear(),
+        Some(object::Kind::Pod(_)) | None => {}
     }
     if let Some(metadata) = object.metadata_mut() {
         metadata.namespace.clone_from(&key.namespace);
@@ -104,7 +105,10 @@ fn update(draft: &mut Draft<'_>, mut object: Object, current: &ObjectRef) -> Res
     }
     match (&mut object.kind, &current.kind) {
         (Some(object::Kind::Namespace(new)), Some(object::Kind::Namespace(old))) => new.status.clone_from(&old.status),
-        (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => new.status.clone_from(&old.status),
+        (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => {
+            new.status.clone_from(&old.status);
+            new.host_report.clone_from(&old.host_report);
+        }
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => new.status.clone_from(&old.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
             new.status.clone_from(&old.status);

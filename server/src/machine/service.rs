@@ -6,6 +6,7 @@
 
 use crate::machine::allocate::{Addresses, Pool, seed};
 use crate::machine::ranges::{Stack, family_of};
+use crate::machine::reservations::Reservation;
 use crate::machine::state::{cluster_addresses, node_ports};
 use crate::machine::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_address, needs_health_port, needs_node_ports};
@@ -158,7 +159,7 @@ fn allocate_addresses(
     for address in spec.cluster_ips.iter().filter(|address| !address.is_empty()) {
         let refused = match address.parse::<IpAddr>() {
             Ok(parsed) if own.contains(&parsed) => continue,
-            Ok(parsed) => state.addresses().check(parsed).err().map(|refused| refused.to_string()),
+            Ok(parsed) => why_unavailable(state, parsed),
             Err(_) => Some("must be a valid IP address".to_owned()),
         };
         problems.extend(refused.map(|why| {
@@ -178,15 +179,40 @@ fn allocate_addresses(
     for range in spec.ip_families.iter().filter_map(|family| state.addresses().of(family)) {
         let is_of = |address: &String| address.parse().is_ok_and(|address| family_of(address) == range.family());
         if !spec.cluster_ips.iter().any(is_of) {
-            spec.cluster_ips.push(next_address(range, identity)?.to_string());
+            spec.cluster_ips.push(next_address(state, range, identity)?.to_string());
         }
     }
     spec.cluster_ip = spec.cluster_ips.first().cloned().unwrap_or_default();
     Ok(())
 }
 
-fn next_address(range: &Addresses, identity: [&str; 2]) -> Result<IpAddr, Refused> {
-    range.next(seed(&identity)).ok_or_else(|| {
+/// Returns why a Service cannot have an address that it requests.
+fn why_unavailable(state: &State, address: IpAddr) -> Option<String> {
+    if let Err(refused) = state.addresses().check(address) {
+        return Some(refused.to_string());
+    }
+    let reserved = state.reservations(address).find(|reserved| !reserved.resolver)?;
+    Some(format!("it is in {reserved}; choose another address, or omit clusterIP to have one allocated"))
+}
+
+fn next_address(state: &State, range: &Addresses, identity: [&str; 2]) -> Result<IpAddr, Refused> {
+    let mut widest: Option<Reservation<'_>> = None;
+    let next = range.next_except(seed(&identity), |address| {
+        let reserved = state.reservations(address).next()?;
+        if widest.is_none_or(|widest| reserved.network.prefix_len() < widest.network.prefix_len()) {
+            widest = Some(reserved);
+        }
+        Some(reserved.network)
+    });
+    next.ok_or_else(|| {
+        if let Some(widest) = widest {
+            let message = format!(
+                "failed to allocate a serviceIP: range is full: every free address of {} is in a network that a host uses, such as {widest}",
+                range.range()
+            );
+            let hint = "remove that network from the host, remove the host from the cluster, or delete a service";
+            return full(&message, ("spec.clusterIPs", "ServiceCIDRFull", hint.to_owned()));
+        }
         let hint = format!(
             "every address of {} is in use: delete a service, or make this one headless (clusterIP: None)",
             range.range()

@@ -5,6 +5,7 @@
 //! that changes, and keeps them so. Nothing here decides anything.
 
 mod change;
+mod hosts;
 
 use crate::machine::packed::{Decoded, Held, Packed, is_kept_whole};
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use crate::machine::allocate::Pool;
 use crate::machine::derive;
 use crate::machine::ranges::{Ranges, Stack};
 use crate::machine::records::FORMAT_VERSION;
+use crate::machine::reservations::Reservations;
 use fairlead_proto::digest::SetDigest;
 use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta};
 use fairlead_proto::model::{Key, ObjectRef};
@@ -78,6 +80,7 @@ pub struct State {
     services_by_address: Map<(IpAddr, Key), ()>,
     /// Every hand-written slice; the service is empty where it has none.
     slices_by_service: Map<SlicePlace, ()>,
+    reservations: Reservations,
     addresses: Ranges,
     node_ports: Pool,
 }
@@ -114,6 +117,7 @@ impl Default for State {
             services_by_selector: Map::new_sync(),
             services_by_address: Map::new_sync(),
             slices_by_service: Map::new_sync(),
+            reservations: Reservations::new(),
             addresses: Ranges::empty(),
             node_ports: Pool::empty(),
         }
@@ -500,7 +504,8 @@ mod tests {
             let services = self.services_by_address.keys().map(|at| format!("{at:?}"));
             let sessions = self.session_order.keys().map(|at| format!("{at:?}"));
             let slices = self.slices_by_service.keys().map(|at| format!("{at:?}"));
-            pods.chain(addresses).chain(selectors).chain(services).chain(sessions).chain(slices).collect()
+            let others = sessions.chain(slices).chain([self.reservations.listed()]);
+            pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
         }
     }
 }

@@ -11,13 +11,19 @@ use fairlead_proto::v1::{Endpoints, Object};
 
 /// The newest machine version that this program executes. A member whose state says a newer one
 /// (`State::machine_version`) can't know what its entries mean and must stop.
-pub const MACHINE_VERSION: u32 = 8;
+pub const MACHINE_VERSION: u32 = 9;
+
+/// The version from which hosts' networks count: reports are stored, allocation avoids the networks and addresses of hosts,
+/// pods follow their node's address, and a port's `hostIP` selects its `hostPort`.
+pub const HOST_NETWORKS: u32 = 9;
 
 /// The machine version that a command needs. Whoever adds a command, or a field to what a command carries, raises
 /// [`MACHINE_VERSION`] and says so here.
 #[must_use]
 pub fn needed(command: &command::Kind) -> u32 {
     match command {
+        command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS,
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS,
         // Older programs know one range of pods only.
         command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
         // Older programs know one range only.
@@ -48,6 +54,10 @@ pub fn needed(command: &command::Kind) -> u32 {
 
 fn is_dual_stack(init: &InitCluster) -> bool {
     init.service_cidr.parse::<Cidrs>().is_ok_and(|cidrs| cidrs.iter().count() > 1)
+}
+
+fn has_host_report(object: &Object) -> bool {
+    object.as_node().is_some_and(|node| !node.host_report.is_empty())
 }
 
 fn has_slices(object: &Object) -> bool {

@@ -375,7 +375,7 @@ fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
         peer_address: join.peer_address.clone(),
         grpc_address: join.grpc_address.clone(),
         nonce: join.nonce.clone(),
-        drained: false,
+        ..Member::default()
     })
 }
 

@@ -3,7 +3,7 @@
 use crate::grpc;
 use crate::machine::ranges::Cidrs;
 use crate::machine::version::needed;
-use crate::machine::{MACHINE_VERSION, Snapshot};
+use crate::machine::{MACHINE_VERSION, Snapshot, members};
 use crate::pki::listener::{Connection, Port, Security, connections};
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
@@ -287,13 +287,13 @@ impl Consensus {
             peer_address: address.map(|(_, address)| address.clone()).unwrap_or_default(),
             grpc_address: config.grpc_address.clone(),
             nonce: config.joined.as_ref().map(|joined| joined.nonce.clone()).unwrap_or_default(),
-            drained: false,
+            ..Member::default()
         };
         let mut published = self.inner.published.clone();
         while !self.inner.cancel.is_cancelled() {
             let snapshot = published.borrow_and_update().snapshot.clone();
             let founded = !snapshot.state.settings().cluster_id.is_empty();
-            let told = snapshot.state.member(own.id).map(|member| Member { drained: false, ..member.clone() });
+            let told = snapshot.state.member(own.id).map(members::identity);
             if founded && told.as_ref() == Some(&own) {
                 return;
             }

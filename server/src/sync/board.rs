@@ -250,6 +250,7 @@ impl Board {
                     metrics_address: word.metrics.clone(),
                     certificate_ends_s: word.certificate_ends_s,
                     workloads: word.workloads.clone(),
+                    host_conditions: Vec::new(),
                 },
                 None => NodeProgress {
                     name: name.clone(),

@@ -12,12 +12,14 @@ use crate::seldom::seldom;
 use crate::sync::board::{Board, Word};
 use crate::sync::delta;
 use crate::sync::drift::Drifts;
+use crate::sync::host_reports::HostReports;
 use crate::sync::links::{Links, Query};
 use crate::sync::newest::Newest;
 use crate::sync::reports::report_pods;
 use crate::sync::stamped::Stamped;
 use crate::write::{Writer, now_ms, rfc3339};
 use fairlead_proto::internal::v1::{NodeUp, command};
+use fairlead_proto::model::host::MAX_ADDRESSES;
 use fairlead_proto::simulation::aside;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
@@ -119,6 +121,7 @@ pub(super) struct Session {
     pending_queries: BTreeMap<u64, oneshot::Sender<DataplaneAnswer>>,
     next_query: u64,
     reports: mpsc::Sender<PodStatusReport>,
+    host_reports: HostReports,
     /// Spans of the delta that is under way.
     traced: Vec<Span>,
     /// Once it is registered: whether another stream took over.
@@ -137,9 +140,7 @@ impl Session {
     /// Opens it, if the node may have one.
     pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: Outlet) -> Result<Self, Status> {
         let node = hello.node_name.clone();
-        if !fairlead_proto::convert::is_dns1123_subdomain(&node) {
-            return Err(Status::invalid_argument(format!("node name {node:?} is not a DNS-1123 subdomain")));
-        }
+        validate(&hello)?;
         let snapshot = shared.consensus.read().await.map_err(|error| Status::unavailable(error.to_string()))?;
         let cluster = &snapshot.state.settings().cluster_id;
         if !hello.cluster_id.is_empty() && hello.cluster_id != *cluster {
@@ -152,6 +153,7 @@ impl Session {
         if hello.have > snapshot.state.revision() {
             let _ = tokio::time::timeout(CATCH_UP, shared.consensus.read_at_least(hello.have)).await;
         }
+        let stream = uuid::Uuid::new_v4().to_string();
         let up = NodeUp {
             node: node.clone(),
             addresses: hello.node_ips.clone(),
@@ -162,7 +164,7 @@ impl Session {
             } else {
                 String::new()
             },
-            uid: uuid::Uuid::new_v4().to_string(),
+            uid: stream.clone(),
             grace_seconds: hello.grace_seconds,
         };
         let outcome = shared
@@ -178,6 +180,7 @@ impl Session {
         tokio::spawn(report_pods(shared.writer.clone(), node.clone(), received));
         Ok(Self {
             reports,
+            host_reports: HostReports::new(shared.clone(), node.clone(), stream),
             shared,
             node,
             up,
@@ -201,9 +204,11 @@ impl Session {
         let (replaced, queries) = shared.links.enter(&self.node);
         self.link = Some(replaced.clone());
         shared.board.hear(&self.node, self.first_word());
+        let rejected = self.host_reports.rejected.clone();
         let ended = seldom(async {
             tokio::select! {
                 () = replaced.cancelled() => "another stream of this node took over",
+                () = rejected.cancelled() => "the host report was rejected: open a new stream",
                 () = shared.cancel.cancelled() => "server is shutting down",
                 () = shared.lost.notified() => "this server reaches no quorum, another may",
             }
@@ -379,7 +384,7 @@ impl Session {
                 let at = (self.shared.consensus.local().state.revision(), rfc3339(now_ms()));
                 self.shared.drifts.note(&self.node, &report, at);
             }
-            agent_message::Kind::Host(_) => {}
+            agent_message::Kind::Host(report) => self.host_reports.submit(&report),
             agent_message::Kind::Workloads(report) => {
                 self.shared.board.update(&self.node, |word| word.take_workloads(report));
             }
@@ -419,6 +424,17 @@ impl Session {
             address: self.hello.node_ips.first().cloned().unwrap_or_default(),
         }
     }
+}
+
+fn validate(hello: &Hello) -> Result<(), Status> {
+    let node = &hello.node_name;
+    if !fairlead_proto::convert::is_dns1123_subdomain(node) {
+        return Err(Status::invalid_argument(format!("node name {node:?} is not a DNS-1123 subdomain")));
+    }
+    if hello.node_ips.len() > MAX_ADDRESSES {
+        return Err(Status::invalid_argument(format!("node {node:?} has more than {MAX_ADDRESSES} node IPs")));
+    }
+    Ok(())
 }
 
 fn framed(kind: server_message::Kind) -> Framed {

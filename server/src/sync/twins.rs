@@ -38,7 +38,12 @@ impl Twins {
             return;
         };
         match runs.iter_mut().find(|run| run.id == id) {
-            Some(run) => (run.last, run.acknowledged) = (run.last.max(heard), acknowledged),
+            // After an address change, another server may still report the run's previous stream.
+            Some(run) if heard < run.last && run.address != address => {}
+            Some(run) => {
+                (run.last, run.acknowledged) = (run.last.max(heard), acknowledged);
+                address.clone_into(&mut run.address);
+            }
             None => runs.push(Run::new((id, address), (acknowledged, heard))),
         }
         if runs.len() > 1 {
@@ -96,6 +101,19 @@ impl Run {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_that_changes_its_address_is_one_agent() {
+        let begun = Instant::now();
+        let at = |seconds| begun + Duration::from_secs(seconds);
+        let mut twins = Twins::default();
+        for second in 1..20 {
+            twins.hear("n", ("a", "10.0.0.2"), (9, at(second)));
+            twins.hear("n", ("a", "10.0.0.1"), (7, at(0)));
+        }
+        assert_eq!(twins.of("n", at(20)), None);
+        assert_eq!((twins.0["n"][0].address.as_str(), twins.0["n"][0].acknowledged), ("10.0.0.2", 9));
+    }
 
     #[test]
     fn two_that_go_on_beside_each_other_are_told_from_one_that_started_anew() {

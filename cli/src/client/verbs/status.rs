@@ -159,6 +159,7 @@ mod tests {
             ..NodeProgress::default()
         };
         StatusResponse {
+            service_cidr: "10.96.0.0/12".into(),
             cluster_id: "c".into(),
             revision: 7,
             members: vec![member],

@@ -9,6 +9,7 @@ use crate::machine::allocate::Pool;
 use crate::machine::derive;
 use crate::machine::packed::{Packed, is_kept_whole};
 use crate::machine::ranges::{Cidrs, Ranges, Stack};
+use crate::machine::reservations::{self, Host, Networks};
 use crate::machine::slices;
 use fairlead_proto::internal::v1::{
     AccessRecord, InitCluster, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta,
@@ -104,13 +105,22 @@ impl State {
     /// True if something changed.
     pub(in crate::machine) fn set_member(&mut self, member: Member) -> bool {
         let changed = self.members.get(&member.id) != Some(&member);
+        self.unindex_member(member.id);
+        self.reservations.insert(&server(&member), reservations::of_overlaps(&member.overlaps));
         self.members.insert_mut(member.id, member);
         changed
+    }
+
+    fn unindex_member(&mut self, id: u64) {
+        if let Some(member) = self.members.get(&id) {
+            self.reservations.remove(&server(member), reservations::of_overlaps(&member.overlaps));
+        }
     }
 
     /// A member leaves for good. True if it was one.
     pub(in crate::machine) fn remove_member(&mut self, id: u64) -> bool {
         self.retired_members.insert_mut(id, ());
+        self.unindex_member(id);
         self.members.remove_mut(&id)
     }
 
@@ -158,7 +168,9 @@ impl State {
         self.applied_entries = meta.applied_entries;
         self.machine_version = meta.machine_version.max(1);
         self.dedupe_floor = meta.dedupe_floor;
-        self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
+        for member in &meta.members {
+            self.set_member(member.clone());
+        }
         self.retired_members = meta.retired_members.iter().map(|id| (*id, ())).collect();
         if meta.cluster_id.is_empty() {
             return Ok(());
@@ -245,6 +257,9 @@ impl State {
         for port in entries.node_ports {
             self.node_ports.take(port.into());
         }
+        if !entries.networks.is_empty() {
+            self.reservations.insert(&Host::Node(key.name.clone()), entries.networks);
+        }
     }
 
     fn unindex(&mut self, key: &Key, entries: Entries) {
@@ -267,6 +282,9 @@ impl State {
         for port in entries.node_ports {
             self.node_ports.release(port.into());
         }
+        if !entries.networks.is_empty() {
+            self.reservations.remove(&Host::Node(key.name.clone()), entries.networks);
+        }
     }
 }
 
@@ -279,6 +297,7 @@ struct Entries {
     slice: Option<SlicePlace>,
     cluster_addresses: Vec<IpAddr>,
     node_ports: BTreeSet<u16>,
+    networks: Networks,
 }
 
 impl Entries {
@@ -293,12 +312,19 @@ impl Entries {
             entries.cluster_addresses = cluster_addresses(service);
             entries.node_ports = node_ports(service);
         }
+        if let Some(node) = object.as_node() {
+            entries.networks = reservations::of_node(node);
+        }
         if let Some(slice) = object.as_slice() {
             let service = slices::service_of(slice).unwrap_or_default().to_owned();
             entries.slice = Some((key.namespace.clone(), service, key.name.clone()));
         }
         entries
     }
+}
+
+fn server(member: &Member) -> Host {
+    Host::Server(member.name.clone(), member.id)
 }
 
 /// What a service has in the indexes is of its spec: that is compared sooner than the rest is made.

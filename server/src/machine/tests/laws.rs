@@ -17,6 +17,7 @@ pub fn check(before: &State, applied: &Applied, snapshot: &Snapshot) {
         assert_eq!(objects(before), objects(after));
     }
     pools(after);
+    host_networks(before, applied, after);
     endpoints(after);
     networks(after);
     namespaces(after);
@@ -97,6 +98,20 @@ fn pools(state: &State) {
     assert_eq!(state.node_ports().taken(), ports.len() as u128, "a node port leaked");
 }
 
+/// No Service gets a new address in a network that a node uses, except a resolver's and those that cover the whole range.
+fn host_networks(before: &State, applied: &Applied, after: &State) {
+    let held = |object: &Option<ObjectRef>| object.as_deref().and_then(Object::as_service).map(cluster_addresses);
+    for change in applied.changes.iter().filter(|_| before.machine_version() >= version::HOST_NETWORKS) {
+        let old = held(&change.old).unwrap_or_default();
+        for address in held(&change.new).into_iter().flatten().filter(|address| !old.contains(address)) {
+            let range = after.addresses().of(family_of(address)).unwrap().network().unwrap();
+            for ((network, resolver), _) in before.nodes().flat_map(reservations::of_node) {
+                assert!(resolver || network.contains(&range) || !network.contains(&address), "{address} in {network}");
+            }
+        }
+    }
+}
+
 /// Endpoints of services with a selector are derived, and each service's end with what its slices give; no other record says
 /// that it is derived, or has anything from a slice.
 fn endpoints(state: &State) {
@@ -109,7 +124,7 @@ fn endpoints(state: &State) {
             let pods: Vec<ObjectRef> = state.list(Kind::Pod, &metadata.namespace).collect();
             let pods = pods.iter().filter_map(|object| object.as_pod());
             let nodes = |name: &str| state.peek(&Key::new(Kind::Node, "", name)).and_then(|object| object.as_node());
-            let derived = derive::derive(service, pods, nodes, state.stack());
+            let derived = derive::derive(service, pods, nodes, state.rules());
             let record = record.expect("a record");
             assert_eq!(slices::own(record).cloned().collect::<Vec<_>>(), derived.endpoints);
             assert_eq!(record.ip_families, derived.ip_families);

@@ -3,6 +3,7 @@
 mod access;
 mod dual_stack;
 mod endpoints;
+mod hosts;
 mod laws;
 mod lifecycle;
 mod nodes;

@@ -2,7 +2,7 @@
 //! command (`laws`), and the same entries make the same state elsewhere.
 
 use super::*;
-use fairlead_proto::v1::{PodIp, SliceConditions};
+use fairlead_proto::v1::{HostReport, PodIp, SliceConditions};
 use proptest::prelude::*;
 
 /// A command in a universe small enough for everything to collide.
@@ -16,6 +16,7 @@ pub fn commands() -> impl Strategy<Value = command::Kind> {
         1 => (0..2_u8, any::<bool>()).prop_map(|(which, held)| write(made_namespace(which, held), 3)),
         4 => (kinds(), 0..3_u8, 0..4_u8, prop::option::of(0..2_i64)).prop_map(|(kind, namespace, name, grace)| removal(kind, (namespace, name), grace)),
         4 => (0..3_u8, 0..4_u8, any::<bool>()).prop_map(|(node, cidr, zone)| hello(node, cidr, zone)),
+        3 => host_reports(),
         2 => (0..3_u8, 0..60_u64).prop_map(|(node, observed_lease)| command::Kind::ExpireNode(ExpireNode { node: format!("n{node}"), observed_lease })),
         4 => (0..3_u8, prop::collection::vec(reports(), 0..4)).prop_map(|(node, pods)| command::Kind::ReportPods(ReportPods { node: format!("n{node}"), pods })),
     ]
@@ -196,12 +197,22 @@ fn slices() -> impl Strategy<Value = EndpointSlice> {
 fn hello(node: u8, cidr: u8, zone: bool) -> command::Kind {
     command::Kind::NodeUp(NodeUp {
         node: format!("n{node}"),
-        addresses: vec![format!("192.168.0.{node}")],
+        addresses: vec![format!("192.168.{}.{node}", u8::from(zone && cidr == 0))],
         labels: if zone { labels(&[("topology.kubernetes.io/zone", "east")]) } else { labels(&[]) },
         pod_cidr: ["", "10.1.0.0/16", "10.1.0.0/24", "10.2.0.0/24"][usize::from(cidr)].into(),
         uid: format!("uid-n{node}"),
         grace_seconds: 5,
         other_pod_cidr: String::new(),
+    })
+}
+
+fn host_reports() -> impl Strategy<Value = command::Kind> {
+    let networks = vec!["10.0.0.0/8", "10.96.0.0/29", "10.96.0.8/30", "10.96.0.13/32", "fd00:96::4/126"];
+    let addresses = vec!["10.1.0.1", "10.96.0.14", "192.168.0.1", "192.168.1.1", "fd00:1::1"];
+    let (networks, addresses) = (prop::sample::subsequence(networks, 0..3), prop::sample::subsequence(addresses, 0..3));
+    (0..3_u8, networks, addresses).prop_map(|(node, networks, addresses)| {
+        let addresses = addresses.into_iter().map(String::from).collect();
+        hosts::report(&format!("n{node}"), HostReport { addresses, ..hosts::overlapping(&networks) })
     })
 }
 

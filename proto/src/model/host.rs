@@ -1,0 +1,169 @@
+//! Host reports: their limits and the canonical form in which servers store them.
+//!
+//! A report is trimmed instead of rejected, so that one bad entry does not hide the others. Normalizing is idempotent.
+
+use crate::convert::parse_ip;
+use crate::v1::{HostCondition, HostConditionState, HostNetwork, HostReport, Node};
+use ipnet::IpNet;
+use prost::Message as _;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Conditions per report.
+pub const MAX_CONDITIONS: usize = 16;
+/// Overlapping networks per host.
+pub const MAX_OVERLAPS: usize = 256;
+/// Secondary addresses per report.
+pub const MAX_ADDRESSES: usize = 32;
+/// Services named by one condition. A list of this length may be truncated.
+pub const MAX_SERVICES: usize = 100;
+/// Bytes of a condition's message, and of its fix.
+const MAX_TEXT: usize = 1_024;
+/// Bytes of a condition's type, and of its reason.
+const MAX_IDENTIFIER: usize = 63;
+/// Bytes of a network's description, and of a Service's `namespace/name`.
+const MAX_NAME: usize = 128;
+/// Node conditions that only the servers set.
+const RESERVED_TYPES: [&str; 2] = ["Ready", "PodCIDRConflict"];
+
+/// Returns the report that is stored with a node, which is empty if its agent sent none.
+#[must_use]
+pub fn stored_report(node: &Node) -> HostReport {
+    HostReport::decode(node.host_report.as_slice()).unwrap_or_default()
+}
+
+/// Returns true if a condition may affect a Service, given as `namespace/name`.
+#[must_use]
+pub fn affects(condition: &HostCondition, service: &str) -> bool {
+    let services = &condition.services;
+    services.is_empty() || services.len() >= MAX_SERVICES || services.iter().any(|name| name == service)
+}
+
+/// Returns the valid entries of a report, sorted, without duplicates and within the limits.
+#[must_use]
+pub fn normalize(report: &HostReport) -> HostReport {
+    let conditions = report.conditions.iter().filter_map(condition).map(|one| (one.r#type.clone(), one));
+    let addresses = report.addresses.iter().filter_map(|text| parse_ip(text)).filter(is_node_address);
+    HostReport {
+        conditions: first_distinct(conditions, MAX_CONDITIONS),
+        overlaps: normalize_overlaps(&report.overlaps),
+        addresses: first_distinct(addresses.map(|address| (address, address.to_string())), MAX_ADDRESSES),
+    }
+}
+
+/// Does the same as [`normalize`] for a list of networks.
+#[must_use]
+pub fn normalize_overlaps(overlaps: &[HostNetwork]) -> Vec<HostNetwork> {
+    let valid = overlaps.iter().filter_map(|one| {
+        let network = network(one)?;
+        let description = single_line(&one.description, MAX_NAME);
+        Some(((network, one.resolver), HostNetwork { cidr: network.to_string(), description, resolver: one.resolver }))
+    });
+    first_distinct(valid, MAX_OVERLAPS)
+}
+
+/// Parses an entry's network, without host bits. A plain address is a network of one address.
+#[must_use]
+pub fn network(overlap: &HostNetwork) -> Option<IpNet> {
+    let parsed = overlap.cidr.parse::<IpNet>().ok().or_else(|| parse_ip(&overlap.cidr).map(IpNet::from));
+    parsed.map(|network| network.trunc())
+}
+
+/// Takes the values of the first `limit` distinct keys, and sorts them by key.
+fn first_distinct<K: Ord, V>(entries: impl Iterator<Item = (K, V)>, limit: usize) -> Vec<V> {
+    let mut kept = BTreeMap::new();
+    for (key, value) in entries {
+        kept.entry(key).or_insert(value);
+        if kept.len() == limit {
+            break;
+        }
+    }
+    kept.into_values().collect()
+}
+
+fn condition(given: &HostCondition) -> Option<HostCondition> {
+    if !is_identifier(&given.r#type) || RESERVED_TYPES.contains(&given.r#type.as_str()) {
+        return None;
+    }
+    // No name is dropped, because a full list means that any Service may be affected.
+    let mut services: Vec<String> =
+        given.services.iter().take(MAX_SERVICES).map(|name| single_line(name, MAX_NAME)).collect();
+    services.sort();
+    Some(HostCondition {
+        r#type: given.r#type.clone(),
+        state: HostConditionState::try_from(given.state).unwrap_or(HostConditionState::Unknown).into(),
+        reason: if is_identifier(&given.reason) { given.reason.clone() } else { String::new() },
+        message: single_line(&given.message, MAX_TEXT),
+        fix: single_line(&given.fix, MAX_TEXT),
+        services,
+    })
+}
+
+fn is_identifier(text: &str) -> bool {
+    (1..=MAX_IDENTIFIER).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+}
+
+fn is_node_address(address: &IpAddr) -> bool {
+    let link_local = match address {
+        IpAddr::V4(address) => address.is_link_local(),
+        IpAddr::V6(address) => address.is_unicast_link_local(),
+    };
+    !(link_local || address.is_unspecified() || address.is_loopback() || address.is_multicast())
+}
+
+/// Truncates text to `limit` bytes and replaces control characters, because it is printed on operators' terminals.
+fn single_line(text: &str, limit: usize) -> String {
+    let fitting = text.char_indices().take_while(|(at, letter)| at + letter.len_utf8() <= limit);
+    fitting.map(|(_, letter)| if letter.is_control() { ' ' } else { letter }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn named(name: &str) -> HostCondition {
+        HostCondition { r#type: name.into(), ..HostCondition::default() }
+    }
+
+    fn overlap(cidr: &str) -> HostNetwork {
+        HostNetwork { cidr: cidr.into(), ..HostNetwork::default() }
+    }
+
+    #[test]
+    fn invalid_entries_are_dropped_and_the_others_kept() {
+        let odd = HostCondition { state: 77, reason: "two words".into(), message: "a\n\x1b[2J".into(), ..named("A") };
+        let addresses =
+            ["fd00:0::1", "x", "127.0.0.1", "fe80::1", "0.0.0.0", "224.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"];
+        let report = normalize(&HostReport {
+            conditions: vec![named("B"), named("Ready"), named("PodCIDRConflict"), named(""), odd, named("A")],
+            overlaps: ["10.100.0.9/24", "10.100.0.0/24", "10.0.0.0/33", "10.97.0.1"].map(overlap).into(),
+            addresses: addresses.map(String::from).into(),
+        });
+        assert_eq!(report.conditions, [HostCondition { message: "a  [2J".into(), ..named("A") }, named("B")]);
+        assert_eq!(report.overlaps, ["10.97.0.1/32", "10.100.0.0/24"].map(overlap));
+        assert_eq!(report.addresses, ["10.0.0.2", "fd00::1"]);
+        assert_eq!(normalize(&report), report);
+    }
+
+    #[test]
+    fn a_huge_report_is_cut_to_the_limits() {
+        let long = format!("x{}", "é".repeat(2_000));
+        let condition = |index| HostCondition {
+            message: long.clone(),
+            fix: long.clone(),
+            services: vec![long.clone(); 150],
+            ..named(&format!("Type{index}"))
+        };
+        let network = |index| HostNetwork { description: long.clone(), ..overlap(&format!("fd00::{index}/128")) };
+        let report = normalize(&HostReport {
+            conditions: (0..40).map(condition).collect(),
+            overlaps: (0..1_000).map(network).collect(),
+            addresses: (1..100).map(|index| format!("10.0.0.{index}")).collect(),
+        });
+        assert_eq!((report.conditions.len(), report.overlaps.len(), report.addresses.len()), (16, 256, 32));
+        assert_eq!((report.conditions[0].message.len(), report.conditions[0].services.len()), (1_023, 100));
+        assert!(report.encoded_len() < 300 * 1_024, "{}", report.encoded_len());
+        assert!(affects(&report.conditions[0], "default/web"), "a truncated list applies to every Service");
+        assert_eq!(normalize(&report), report);
+    }
+}
