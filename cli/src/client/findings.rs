@@ -42,12 +42,21 @@ pub struct Finding {
     pub hint: String,
     /// Section of CHECKS.md that says more; empty = none.
     pub see: &'static str,
+    /// The check could not be made, so the verdict must not be "All is well".
+    pub incomplete: bool,
 }
 
 impl Finding {
     /// As it should be.
     pub fn fine(text: impl Into<String>) -> Self {
-        Self { level: Level::Fine, text: text.into(), details: Vec::new(), hint: String::new(), see: "" }
+        Self {
+            level: Level::Fine,
+            text: text.into(),
+            details: Vec::new(),
+            hint: String::new(),
+            see: "",
+            incomplete: false,
+        }
     }
 
     /// Worth knowing.
@@ -58,6 +67,11 @@ impl Finding {
     /// It works, and should be better.
     pub fn warn(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { level: Level::Warn, hint: hint.into(), ..Self::fine(text) }
+    }
+
+    /// A warning that something could not be examined.
+    pub fn unexamined(text: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { incomplete: true, ..Self::warn(text, hint) }
     }
 
     /// This doesn't work.

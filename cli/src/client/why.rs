@@ -3,6 +3,8 @@
 //!
 //! INVARIANT: there is exactly one next command, that of the first thing that is wrong.
 
+mod hosts;
+
 use crate::client::findings::{Finding, Level};
 use fairlead_proto::v1::{Endpoint, Endpoints, NodeProgress, Pod, Service, ServicePort, int_or_string};
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,6 +66,7 @@ pub fn why(facts: &Facts) -> Why {
         look.written_ports(&mut findings);
         look.families(&mut findings);
         look.policies(&mut findings);
+        findings.extend(hosts::findings(facts));
         look.nodes(&mut findings);
     }
     findings.push(look.dns());

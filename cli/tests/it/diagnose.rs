@@ -27,6 +27,11 @@ fn progress(acknowledged: u64) -> NodeProgress {
         acknowledged,
         mode: "nftables".into(),
         server: "s1".into(),
+        host_conditions: vec![HostCondition {
+            r#type: "ForwardingEnabled".into(),
+            state: HostConditionState::Ok.into(),
+            ..HostCondition::default()
+        }],
         ..NodeProgress::default()
     }
 }
@@ -216,7 +221,7 @@ async fn a_host_is_checked_without_a_cluster() {
     let output = command.args(args).env_remove("FAIRLEAD_CONFIG").env_remove("FAIRLEAD_SERVER").output().unwrap();
     let said: Value = serde_json::from_slice(&output.stdout).unwrap();
     let names: Vec<&str> = said["sections"].as_array().unwrap().iter().filter_map(|one| one["name"].as_str()).collect();
-    assert_eq!(names, ["kernel", "privileges", "ports", "disk", "limits", "clock"]);
+    assert_eq!(names, ["kernel", "privileges", "ports", "disk", "limits", "clock", "Service range"]);
     assert_eq!(output.status.code(), Some(if said["ok"] == true { 0 } else { 1 }), "{said:#}");
     let disk = said["sections"][3]["findings"].as_array().unwrap();
     assert!(disk.iter().any(|one| one["text"].as_str().unwrap().contains("ms (p99 of 50)")), "{disk:#?}");

@@ -17,6 +17,7 @@ mod connectivity;
 mod dev;
 mod diagnose;
 mod drain;
+mod host_reports;
 mod kube;
 mod kube_rs;
 mod kubectl;

@@ -7,12 +7,14 @@ use crate::client::connect::{Link, Servers};
 use crate::client::failure::Failure;
 use fairlead_agent::reach::dial::resolve;
 use fairlead_agent::reach::dns::{Kind, Record};
+use fairlead_proto::model::Key;
 use fairlead_proto::tls;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{
-    CertificateStatus, CertificatesRequest, HistoryEvent, HistoryRequest, ListTokensRequest, MemberStatus,
-    StatusResponse,
+    CertificateStatus, CertificatesRequest, HistoryEvent, HistoryRequest, Kind as ObjectKind, ListTokensRequest,
+    MemberStatus, StatusResponse,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Time of one server to answer.
@@ -62,7 +64,7 @@ pub async fn cluster(global: &Global, servers: &Servers, status: StatusResponse)
         servers: each,
         tokens: tokens.map(|answer| answer.tokens),
         own,
-        warnings: history.into_iter().filter(|event| is_warning(event, now_s)).collect(),
+        warnings: without_startups(history).into_iter().filter(|event| is_warning(event, now_s)).collect(),
         now_s,
         status,
     })
@@ -76,13 +78,31 @@ async fn briefly<T>(answer: impl Future<Output = Result<T, Failure>>) -> Result<
     }
 }
 
+/// Removes the first `NotReady` event of each new pod that became ready afterwards: every probed pod starts that way.
+fn without_startups(events: Vec<HistoryEvent>) -> Vec<HistoryEvent> {
+    let mut starting: BTreeMap<Key, Option<usize>> = BTreeMap::new();
+    let mut resolved = BTreeSet::new();
+    for (index, event) in events.iter().enumerate() {
+        let Some(key) = event.key.as_ref().map(Key::from_wire).filter(|key| key.kind == ObjectKind::Pod) else {
+            continue;
+        };
+        match event.reason.as_str() {
+            "Created" => drop(starting.insert(key, None)),
+            "NotReady" => drop(starting.entry(key).and_modify(|first| *first = first.or(Some(index)))),
+            "Ready" => resolved.extend(starting.remove(&key).flatten()),
+            _ => {}
+        }
+    }
+    events.into_iter().enumerate().filter(|(index, _)| !resolved.contains(index)).map(|(_, event)| event).collect()
+}
+
 fn is_warning(event: &HistoryEvent, now_s: i64) -> bool {
     let at = event.time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_second);
     event.r#type == "Warning" && now_s.saturating_sub(at) < LATELY_S
 }
 
-/// Clocks of the servers that were named, for a host that may belong to none yet.
-pub async fn skews(servers: &Servers) -> Result<Vec<Skew>, String> {
+/// Returns the status and clocks of the servers that were named, for a host that may not have joined yet.
+pub async fn status_and_skews(servers: &Servers) -> Result<(StatusResponse, Vec<Skew>), String> {
     let before = now_ms();
     let status = servers.status().await.map_err(|failure| failure.text())?;
     let first = skew((before, now_ms()), &status);
@@ -94,7 +114,7 @@ pub async fn skews(servers: &Servers) -> Result<Vec<Skew>, String> {
         skew((before, now_ms()), &status)
     });
     let others = futures::future::join_all(asked).await;
-    Ok(first.into_iter().chain(others.into_iter().flatten()).collect())
+    Ok((status, first.into_iter().chain(others.into_iter().flatten()).collect()))
 }
 
 /// How far this clock is before the answering server's, which was read between two moments here.
@@ -113,8 +133,12 @@ async fn server(servers: &Servers, member: &MemberStatus, domain: &str) -> Serve
     };
     let certificates = async {
         let list = async |mut client: Client, request| client.certificates(request).await;
-        let answer = one.access(CertificatesRequest {}, list).await.map_err(|failure| failure.text())?;
-        Ok(answer.certificates.iter().filter_map(certificate).collect())
+        match one.access(CertificatesRequest {}, list).await {
+            Ok(answer) => Ok(answer.certificates.iter().filter_map(certificate).collect()),
+            // A server without TLS answers FAILED_PRECONDITION.
+            Err(failure) if failure.is_conflict() => Ok(Vec::new()),
+            Err(failure) => Err(failure.text()),
+        }
     };
     let dns = async {
         let is_known = !member.dns_address.is_empty();
@@ -160,6 +184,18 @@ mod tests {
         let older =
             StatusResponse { members: vec![MemberStatus { name: "n1".into(), ..MemberStatus::default() }], ..status };
         assert!(skew((1, 2), &older).is_none());
+    }
+
+    #[test]
+    fn a_completed_startup_is_not_a_warning() {
+        let event = |line: &str| {
+            let (pod, reason) = line.split_once(' ').unwrap();
+            let key = Some(Key::new(ObjectKind::Pod, "default", pod).to_wire());
+            HistoryEvent { key, reason: reason.into(), ..HistoryEvent::default() }
+        };
+        let all = ["a Created", "a NotReady", "b Created", "b NotReady", "a Ready", "a NotReady", "a Ready"];
+        let kept = ["a Created", "b Created", "b NotReady", "a Ready", "a NotReady", "a Ready"];
+        assert_eq!(without_startups(all.map(event).into()), kept.map(event));
     }
 
     #[test]

@@ -231,7 +231,7 @@ fn data_plane(host: &Host) -> Vec<Finding> {
 }
 
 fn network(host: &Host) -> Vec<Finding> {
-    let mut findings = vec![forwarding(host)];
+    let mut findings = vec![forwarding(host), agent_changes(host)];
     findings.extend(reverse_path(host));
     findings.extend(bridges(host));
     findings.extend(conntrack(host));
@@ -251,11 +251,25 @@ fn forwarding(host: &Host) -> Finding {
         (Some("1"), Some("1")) => Finding::fine("packets are forwarded, IPv4 and IPv6"),
         (Some("1"), _) => Finding::fine("packets are forwarded, IPv4 only (net.ipv6.conf.all.forwarding = 0)"),
         _ => {
-            let hint =
-                "if pods have addresses of their own: sysctl -w net.ipv4.ip_forward=1, and for good in /etc/sysctl.d";
-            Finding::warn("net.ipv4.ip_forward is off: nothing is passed on to pods", hint).see(topic::FORWARDING)
+            let pods = "direct traffic to pods that have their own addresses needs: sysctl -w net.ipv4.ip_forward=1";
+            let text = "net.ipv4.ip_forward is off: the agent enables forwarding for Service traffic itself";
+            Finding::note(text).with(vec![pods.to_owned()]).see(topic::FORWARDING)
         }
     }
+}
+
+/// Lists what an agent with default flags changes on this host besides its own rules.
+fn agent_changes(host: &Host) -> Finding {
+    let is_on = |name: &str| host.settings.get(name).is_some_and(|value| value == "1");
+    let forwarding = "enable forwarding per interface for Service traffic (mode ipvs sets ip_forward=1 if a pod or cluster CIDR is given)";
+    let changes = [
+        (!is_on("net.ipv4.ip_forward")).then_some(forwarding),
+        (!is_on("net.netfilter.nf_conntrack_tcp_be_liberal")).then_some("set nf_conntrack_tcp_be_liberal=1"),
+        Some("add a route for the Service range if there is none"),
+        Some("accept translated flows in iptables' INPUT and FORWARD through the chain FAIRLEAD-ACCEPT"),
+    ];
+    let text = "unless it runs with --host-network off or --host-firewall off, the agent will:";
+    Finding::note(text).with(changes.into_iter().flatten().map(str::to_owned).collect()).see(topic::HOST_CHANGES)
 }
 
 /// The kernel takes the stricter of `all` and the device's own, which begins as `default`.
@@ -504,7 +518,7 @@ mod tests {
         fn set(host: &mut Host, name: &'static str, value: &str) {
             host.settings.insert(name, value.to_owned());
         }
-        let table: [(Change, Level, &str, &str); 27] = [
+        let table: [(Change, Level, &str, &str); 26] = [
             (|host| host.release = "4.19.0-27".into(), Level::Warn, "older than 5.10", "tested"),
             (|host| host.capabilities = !(1 << 13), Level::Wrong, "CAP_NET_RAW is missing", "as root"),
             (|host| host.capabilities = !(1 << 12), Level::Wrong, "CAP_NET_ADMIN is missing", "container or unit"),
@@ -515,7 +529,6 @@ mod tests {
                 "install nftables",
             ),
             (|host| host.mixed = true, Level::Warn, "legacy", "update-alternatives"),
-            (|host| set(host, "net.ipv4.ip_forward", "0"), Level::Warn, "ip_forward is off", "sysctl -w"),
             (
                 |host| {
                     host.bridges = vec!["cni0".into()];
@@ -591,6 +604,18 @@ mod tests {
             assert!(one.level == level && one.text.contains(says) && one.hint.contains(hint), "{says}: {one:?}");
             assert!(topic::ALL.contains(&one.see), "{one:?}");
         }
+    }
+
+    #[test]
+    fn settings_that_the_agent_changes_are_notes() {
+        let found = findings(|host| drop(host.settings.insert("net.ipv4.ip_forward", "0".into())));
+        assert!(found.iter().all(|one| matches!(one.level, Level::Fine | Level::Note)), "{found:?}");
+        let changes =
+            |found: &[Finding]| found.iter().find(|one| one.see == topic::HOST_CHANGES).unwrap().details.join("\n");
+        assert!(changes(&found).contains("enable forwarding") && changes(&found).contains("be_liberal"));
+        let prepared =
+            findings(|host| drop(host.settings.insert("net.netfilter.nf_conntrack_tcp_be_liberal", "1".into())));
+        assert_eq!(changes(&prepared).lines().count(), 2, "the route and the firewall");
     }
 
     #[test]

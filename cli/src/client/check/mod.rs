@@ -1,22 +1,23 @@
 //! What `check` looks at. Facts are collected (`look` at this host, `ask` the servers), then judged by pure functions:
-//! `host`, `cluster`, `nodes`. Each finding with a hint names a section of CHECKS.md.
+//! `host`, `overlaps`, `cluster`, `nodes`, `conditions`. Each finding with a hint names a section of CHECKS.md.
 
 pub mod ask;
 pub mod cluster;
+pub mod conditions;
 pub mod host;
 pub mod look;
 pub mod nodes;
+pub mod overlaps;
 
 use crate::client::findings::{Finding, Level};
 use serde_json::{Value, json};
 
-/// Sections of CHECKS.md, and all of them for the test that compares the two.
+/// Declares a constant for each section of CHECKS.md, and the list of all of them.
 macro_rules! topics {
     ($($name:ident = $anchor:literal,)*) => {
         /// Sections of CHECKS.md, by their anchors.
         pub mod topic {
             $(pub const $name: &str = $anchor;)*
-            #[cfg(test)]
             pub const ALL: &[&str] = &[$($name),*];
         }
     };
@@ -36,6 +37,8 @@ topics! {
     FILES = "open-files",
     FORWARDING = "forwarding",
     FSYNC = "fsync",
+    HOST_CHANGES = "host-changes",
+    HOST_CONDITIONS = "host-conditions",
     KERNEL = "kernel",
     LEADER = "leader",
     MEMBERS = "members",
@@ -43,10 +46,19 @@ topics! {
     PORTS = "ports",
     PRIVILEGES = "privileges",
     REVERSE_PATH = "reverse-path-filter",
+    SERVICE_RANGE = "service-range",
     TOKENS = "tokens",
     VERSIONS = "versions",
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
+    // One for each type of host condition.
+    CONNTRACK_LIBERAL = "conntrackliberal",
+    CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
+    FIREWALL_ALLOWS_SERVICES = "firewallallowsservices",
+    FORWARDING_ENABLED = "forwardingenabled",
+    NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
+    SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
+    SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
 }
 
 /// Findings about one thing.
@@ -84,7 +96,9 @@ pub fn text(sections: &[Section]) -> String {
             text.push_str(&finding.render(true));
         }
     }
+    let incomplete = sections.iter().flat_map(|section| &section.findings).filter(|one| one.incomplete).count();
     text.push_str(&match (count(sections, Level::Wrong), count(sections, Level::Warn)) {
+        (0, _) if incomplete > 0 => format!("No check failed, but {incomplete} could not be completed.\n"),
         (0, 0) => "All is well.\n".to_owned(),
         (0, 1) => "All is well, with 1 warning.\n".to_owned(),
         (0, warnings) => format!("All is well, with {warnings} warnings.\n"),
@@ -113,6 +127,10 @@ mod tests {
         assert_eq!(of(vec![Finding::fine("a")]), "disk\n  [ok]    a\nAll is well.\n");
         assert!(of(vec![Finding::note("a"), Finding::warn("b", "c")]).ends_with("All is well, with 1 warning.\n"));
         assert!(of(vec![Finding::warn("b", "c"); 2]).ends_with("All is well, with 2 warnings.\n"));
+        assert!(
+            of(vec![Finding::unexamined("b", "c")]).ends_with("\nNo check failed, but 1 could not be completed.\n")
+        );
+        assert!(of(vec![Finding::unexamined("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n"));
         assert!(of(vec![Finding::warn("b", "c"), Finding::wrong("d", "e")]).ends_with("Something is wrong.\n"));
     }
 }

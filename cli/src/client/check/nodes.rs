@@ -1,6 +1,6 @@
 //! Whether each node's data plane is as it should be, and if not, why and what to do. Pure.
 
-use crate::client::check::{Section, topic};
+use crate::client::check::{Section, conditions, topic};
 use crate::client::duration::human;
 use crate::client::findings::{Finding, any_wrong};
 use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
@@ -46,7 +46,8 @@ pub fn to_json(checked: &[Checked]) -> Vec<Value> {
 pub fn judge(status: &StatusResponse, revision: u64, kernels: &[NodeDataplane]) -> Vec<Checked> {
     let checked = |node: &NodeProgress| {
         let kernel = kernels.iter().find(|kernel| kernel.node == node.name);
-        Checked { node: node.name.clone(), mode: node.mode.clone(), findings: findings(node, revision, kernel) }
+        let findings = [findings(node, revision, kernel), conditions::judge(node)].concat();
+        Checked { node: node.name.clone(), mode: node.mode.clone(), findings }
     };
     status.nodes.iter().map(checked).collect()
 }
@@ -136,7 +137,8 @@ fn drift(node: &NodeProgress, kernel: &NodeDataplane) -> Finding {
             Finding::wrong(text, hint(&answer.error)).see(topic::DATA_PLANE)
         }
         None if !answer.error.is_empty() => Finding::note("the kernel could not be compared"),
-        None => Finding::note("its agent is older and can't compare the kernel's rules"),
+        None => Finding::unexamined("its agent is older and can't compare the kernel's rules", "upgrade its agent")
+            .see(topic::DRIFT),
     }
 }
 

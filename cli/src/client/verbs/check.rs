@@ -2,13 +2,16 @@
 
 use crate::client::Global;
 use crate::client::check::host::Roles;
-use crate::client::check::{Section, ask, cluster, count, host, look, nodes, text};
+use crate::client::check::{Section, ask, cluster, count, host, look, nodes, overlaps, text};
 use crate::client::failure::Failure;
 use crate::client::findings::{Level, TextOrJson};
 use crate::client::output::print;
+use crate::server;
 use clap::{Args, ValueEnum};
-use fairlead_proto::v1::DataplaneRequest;
+use fairlead_proto::v1::{DataplaneRequest, StatusResponse};
+use fairlead_server::machine::ranges::Cidrs;
 use serde_json::{Value, json};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,6 +39,10 @@ pub struct CheckArgs {
     /// With --pre: where a server would store [default: /var/lib/fairlead/server]
     #[arg(long, requires = "pre")]
     data_dir: Option<PathBuf>,
+    /// With --pre: the Service range to compare with this host's networks [default: the cluster's, else the one that a server
+    /// here is configured with, else 10.96.0.0/12]
+    #[arg(long, requires = "pre", value_name = "CIDR[,CIDR]")]
+    service_cidr: Option<Cidrs>,
     /// text or json
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
@@ -64,19 +71,44 @@ fn to_json(sections: &[Section], nodes: Vec<Value>) -> Value {
 }
 
 async fn this_host(global: &Global, args: &CheckArgs) -> Result<Vec<Section>, Failure> {
-    // A server is asked for the time only if one was named.
-    let skews = if global.server.is_empty() && global.config.is_none() {
+    // A server is asked only if one was named.
+    let asked = if global.server.is_empty() && global.config.is_none() {
         Err("none was named (--server, --config)".to_owned())
     } else {
         match global.session() {
-            Ok(session) => ask::skews(&session.servers).await,
+            Ok(session) => ask::status_and_skews(&session.servers).await,
             Err(failure) => Err(failure.text()),
         }
     };
     let roles = Roles { server: args.role != Some(Role::Agent), agent: args.role != Some(Role::Server) };
     let folder = args.data_dir.clone().unwrap_or_else(|| "/var/lib/fairlead/server".into());
-    let looked = tokio::task::spawn_blocking(move || host::judge(&look::look(roles, &folder, skews))).await;
-    looked.map_err(|error| Failure::local(error.to_string()))
+    let status = asked.as_ref().ok().map(|(status, _)| status);
+    let (ranges, origin) = service_range(args, status)?;
+    let members = status.iter().flat_map(|status| &status.members).map(|member| &member.grpc_address);
+    let servers: Vec<IpAddr> =
+        members.chain(&global.server).filter_map(|text| Some(text.parse::<SocketAddr>().ok()?.ip())).collect();
+    let looked = tokio::task::spawn_blocking(move || {
+        let mut sections = host::judge(&look::look(roles, &folder, asked.map(|(_, skews)| skews)));
+        let found = fairlead_agent::host::find_overlaps(&ranges.iter().collect::<Vec<_>>(), &servers);
+        sections.push(overlaps::judge(ranges, origin, &found.map_err(|error| error.to_string())));
+        sections
+    });
+    looked.await.map_err(|error| Failure::local(error.to_string()))
+}
+
+/// Returns the Service range that `--pre` checks, and where it came from.
+fn service_range(args: &CheckArgs, status: Option<&StatusResponse>) -> Result<(Cidrs, &'static str), Failure> {
+    let of_cluster = status.and_then(|status| status.service_cidr.parse().ok());
+    let (ranges, origin) = match (args.service_cidr, of_cluster) {
+        (Some(given), _) => (Some(given), "from --service-cidr"),
+        (None, Some(of_cluster)) => return Ok((of_cluster, "the cluster's")),
+        (None, None) => match server::configured_service_cidr() {
+            Ok(Some(configured)) => (Some(configured), "from this host's server settings"),
+            Ok(None) => (None, "the default"),
+            Err(_) => (None, "the default; this host's server settings are unreadable or invalid"),
+        },
+    };
+    Ok((server::service_cidr(ranges).map_err(|error| Failure::local(error.to_string()))?, origin))
 }
 
 async fn the_cluster(global: &Global) -> Result<(Vec<Section>, Vec<Value>), Failure> {

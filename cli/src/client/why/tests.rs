@@ -4,7 +4,7 @@
 
 use super::*;
 use fairlead_proto::manifest;
-use fairlead_proto::v1::EndpointPort;
+use fairlead_proto::v1::{EndpointPort, HostCondition, HostConditionState};
 use serde_json::{Value, json};
 
 fn service(spec: Value) -> Service {
@@ -263,6 +263,31 @@ fn what_is_worth_knowing_is_no_failure() {
     assert_eq!(why(&alias).next, "fairlead describe service web -n default");
     let headless = with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
     assert!(texts(&headless).contains("DNS: web.default.svc.cluster.test is 10.244.0.1"), "{}", texts(&headless));
+}
+
+#[test]
+fn a_failing_host_condition_applies_by_its_list_of_services() {
+    let reporting = |state: HostConditionState, services: Vec<String>| {
+        let condition = HostCondition {
+            r#type: "ServiceRouteAvailable".into(),
+            state: state.into(),
+            reason: "NoRoute".into(),
+            message: "no route to 10.96.0.0/12".into(),
+            fix: "ip route add 10.96.0.0/12 dev eth0".into(),
+            services,
+        };
+        with(|facts| facts.nodes[1].host_conditions = vec![condition])
+    };
+    let others = |count: usize| (0..count).map(|index| format!("team/s{index}")).collect::<Vec<_>>();
+    for services in [Vec::new(), vec!["default/web".into()], others(100)] {
+        let (text, _, next) = first(&reporting(HostConditionState::Failing, services));
+        assert_eq!(text, "ServiceRouteAvailable fails on node n2 (NoRoute): no route to 10.96.0.0/12");
+        assert_eq!(next, "ip route add 10.96.0.0/12 dev eth0");
+    }
+    assert_eq!(first(&reporting(HostConditionState::Failing, others(99))).0, "");
+    assert_eq!(first(&reporting(HostConditionState::Warning, Vec::new())).0, "");
+    let unknown = why(&reporting(HostConditionState::Unknown, Vec::new())).findings;
+    assert!(unknown.iter().any(|one| one.level == Level::Warn && one.text.ends_with("on n1, n2")), "{unknown:?}");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 const CRATES: [&str; 6] = ["proto", "proto/testkit", "server", "agent", "cli", "jepsen"];
 
 /// Files and folders of synchronous functions without IO, clock, randomness or unordered maps.
-const PURE: [&str; 68] = [
+const PURE: [&str; 71] = [
     "jepsen/src/edn.rs",
     "jepsen/src/history.rs",
     "jepsen/src/random.rs",
@@ -72,11 +72,14 @@ const PURE: [&str; 68] = [
     "agent/src/workload/reconcile.rs",
     "agent/src/workload/section.rs",
     "cli/src/client/check/cluster.rs",
+    "cli/src/client/check/conditions.rs",
     "cli/src/client/check/host.rs",
     "cli/src/client/check/nodes.rs",
+    "cli/src/client/check/overlaps.rs",
     "cli/src/client/jsonpath",
     "cli/src/client/matrix.rs",
     "cli/src/client/why.rs",
+    "cli/src/client/why/hosts.rs",
 ];
 const IMPURE: [&str; 17] = [
     "tokio",
