@@ -107,6 +107,7 @@ lint-other:
 	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
 	@$(STAGE) cargo-deny deploy/build/deny.sh
 	@$(STAGE) ansible-lint deploy/build/ansible-lint.sh
+	@$(STAGE) "ansible settings" deploy/test/ansible_settings.sh
 
 rocksdb: ## build RocksDB from source, once per machine, and make this clone's cargo link it
 	@$(PREPARE) build

@@ -12,11 +12,19 @@ fairlead_addresses: >-
   {%- set _ = found.update({name: host.fairlead_address | default(host.ansible_host | default(name))}) -%}
   {%- endfor -%}
   {{ found }}
+# The same addresses for use before a port: IPv6 in brackets.
+fairlead_url_hosts: >-
+  {%- set found = {} -%}
+  {%- for name, address in fairlead_addresses.items() -%}
+  {%- set _ = found.update({name: '[' ~ address ~ ']' if ':' in address else address}) -%}
+  {%- endfor -%}
+  {{ found }}
+fairlead_server_url_hosts: "{{ fairlead_server_names | map('extract', fairlead_url_hosts) | list }}"
 fairlead_server_addresses: "{{ fairlead_server_names | map('extract', fairlead_addresses) | list }}"
-fairlead_servers: "{{ fairlead_server_addresses | map('regex_replace', '$', ':7400') | join(',') }}"
+fairlead_servers: "{{ fairlead_server_url_hosts | map('regex_replace', '$', ':7400') | join(',') }}"
 # The command line as the administrator, on a server: towards all of them, and towards this one alone.
 fairlead_cli: [/usr/bin/fairlead, --config, "{{ fairlead_admin }}", --server, "{{ fairlead_servers }}"]
-fairlead_cli_here: [/usr/bin/fairlead, --config, "{{ fairlead_admin }}", --server, "{{ fairlead_addresses[inventory_hostname] }}:7400"]
+fairlead_cli_here: [/usr/bin/fairlead, --config, "{{ fairlead_admin }}", --server, "{{ fairlead_url_hosts[inventory_hostname] }}:7400"]
 # Servers that have a cluster's data.
 fairlead_members_here: >-
   {%- set found = [] -%}

@@ -1,6 +1,6 @@
 ---
 # Addresses that Services get. Never changed after the founding.
-server_service_cidr: 10.96.0.0/12
+server_service_cidr: "{{ '10.96.0.0/12' if fairlead_server_addresses | reject('search', ':') | list else 'fd00:96::/112' }}"
 server_cluster_domain: cluster.local
 # Names beside its own and its address for the server's certificate.
 server_tls_names: []

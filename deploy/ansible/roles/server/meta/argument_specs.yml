@@ -5,8 +5,9 @@ argument_specs:
     options:
       server_service_cidr:
         type: str
-        description: Addresses that Services get, or two ranges of different families joined by a comma; never changed after the founding.
-        default: 10.96.0.0/12
+        description:
+          - Addresses that Services get, or two ranges of different families joined by a comma; never changed after the founding.
+          - The default is 10.96.0.0/12, or fd00:96::/112 if all servers have IPv6 addresses.
       server_cluster_domain:
         type: str
         description: Zone that DNS answers for.

@@ -13,7 +13,7 @@ server_founding_hosts: >-
 server_founding: "{{ server_founding_hosts | length > 0 or server_living | length == 0 }}"
 server_founding_host: "{{ (server_founding_hosts + fairlead_server_names) | first }}"
 server_inventory_list: >-
-  {{ fairlead_server_names | zip(fairlead_server_addresses) | map('join', '=') | map('regex_replace', '$', ':7401') | join(',') }}
+  {{ fairlead_server_names | zip(fairlead_server_url_hosts) | map('join', '=') | map('regex_replace', '$', ':7401') | join(',') }}
 server_founders: >-
   {{ (hostvars[server_founding_host].fairlead_host.founding.founders or server_inventory_list) if server_founding else '' }}
 server_found: "{{ fairlead_host.server }}"
@@ -23,19 +23,22 @@ server_initial_cluster: >-
      else (server_founders if (inventory_hostname ~ '=') in server_founders else '') }}
 server_join: >-
   {{ '' if server_initial_cluster
-     else (server_found.join or (fairlead_addresses[server_living | reject('equalto', inventory_hostname) | first | default(inventory_hostname)] ~ ':7400')) }}
+     else (server_found.join or (fairlead_url_hosts[server_living | reject('equalto', inventory_hostname) | first | default(inventory_hostname)] ~ ':7400')) }}
 server_new: "{{ not server_found.data }}"
 # Who has the administrator's configuration, if this server doesn't.
 server_admins: >-
   {%- set found = [] -%}
   {%- for name in fairlead_server_names if hostvars[name].fairlead_host.admin | default(false) -%}{%- set _ = found.append(name) -%}{%- endfor -%}
   {{ found }}
+# The server's default listeners accept IPv4 only.
+server_ipv6_listeners: {listen-grpc: "[::]:7400", listen-peer: "[::]:7401", listen-https: "[::]:7443", listen-metrics: "[::]:7490"}
 server_all_settings: >-
   {{ {'name': inventory_hostname}
      | combine({'initial-cluster': server_initial_cluster} if server_initial_cluster else
-               {'join': server_join, 'advertise-peer': fairlead_addresses[inventory_hostname] ~ ':7401'})
-     | combine({'listen-dns': fairlead_addresses[inventory_hostname] ~ ':53', 'service-cidr': server_service_cidr,
+               {'join': server_join, 'advertise-peer': fairlead_url_hosts[inventory_hostname] ~ ':7401'})
+     | combine({'listen-dns': fairlead_url_hosts[inventory_hostname] ~ ':53', 'service-cidr': server_service_cidr,
                 'cluster-domain': server_cluster_domain})
+     | combine(server_ipv6_listeners if ':' in fairlead_addresses[inventory_hostname] else {})
      | combine({'tls-names': server_tls_names} if server_tls_names else {})
      | combine({'backup-dir': server_backup_dir, 'backup-every': server_backup_every, 'backup-keep': server_backup_keep | int}
                if server_backup_dir else {})
