@@ -139,10 +139,11 @@ fn report_pod(draft: &mut Draft<'_>, pod: &Pod, (reported, host_ips): (&Reported
     draft.write(pod.into()).is_some()
 }
 
-/// On a dual-stack cluster a pod in its host's network is reached at the host's address of the other family, too.
+/// On a dual-stack cluster a pod in its host's network, or with ports published in both families, is also reached at the
+/// host's address of the other family.
 fn other_host_ip(state: &State, pod: &Pod, (reported, host_ips): (&ReportedPod, &[String])) -> Option<String> {
-    let in_host = state.stack() == Stack::Dual && pod.spec.as_ref().is_some_and(|spec| spec.host_network);
-    if !in_host || !host_ips.contains(&reported.pod_ip) {
+    let listens = reported.dual_stack_host_ports || pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+    if state.stack() != Stack::Dual || !listens || !host_ips.contains(&reported.pod_ip) {
         return None;
     }
     let own = family_of(reported.pod_ip.parse().ok()?);

@@ -14,7 +14,7 @@ use fairlead_proto::v1::{Endpoints, Object};
 pub const MACHINE_VERSION: u32 = 9;
 
 /// The version from which hosts' networks count: reports are stored, allocation avoids the networks and addresses of hosts,
-/// pods follow their node's address, and a port's `hostIP` selects its `hostPort`.
+/// pods follow their node's address, a port's `hostIP` selects its `hostPort`, and host ports can be dual-stack.
 pub const HOST_NETWORKS: u32 = 9;
 
 /// The machine version that a command needs. Whoever adds a command, or a field to what a command carries, raises
@@ -24,6 +24,7 @@ pub fn needed(command: &command::Kind) -> u32 {
     match command {
         command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS,
+        command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => HOST_NETWORKS,
         // Older programs know one range of pods only.
         command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
         // Older programs know one range only.

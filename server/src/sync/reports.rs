@@ -47,5 +47,6 @@ fn reported(pod: PodReadiness) -> ReportedPod {
         message: pod.message,
         pod_ip: pod.pod_ip,
         terminated: pod.terminated,
+        dual_stack_host_ports: pod.dual_stack_host_ports,
     }
 }

@@ -6,6 +6,7 @@
 use crate::grpc::call::Call;
 use crate::grpc::framed::Framed;
 use crate::grpc::stream::Outlet;
+use crate::machine::version::HOST_NETWORKS;
 use crate::metrics::kept;
 use crate::raft::Consensus;
 use crate::seldom::seldom;
@@ -372,7 +373,10 @@ impl Session {
             agent_message::Kind::Heartbeat(beat) => {
                 self.shared.board.update(&self.node, |word| word.certificate_ends_s = beat.certificate_ends_s);
             }
-            agent_message::Kind::PodStatus(report) => {
+            agent_message::Kind::PodStatus(mut report) => {
+                if self.shared.consensus.local().state.machine_version() < HOST_NETWORKS {
+                    report.pods.iter_mut().for_each(|pod| pod.dual_stack_host_ports = false);
+                }
                 let _ = self.reports.send(report).await;
             }
             agent_message::Kind::Dataplane(answer) => {

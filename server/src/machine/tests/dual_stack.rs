@@ -218,6 +218,16 @@ fn a_pod_in_its_hosts_network_has_both_addresses_of_the_host() {
     world.create(it);
     world.report("p", |pod| pod.pod_ip = "192.168.0.1".into());
     assert_eq!(world.endpoints("web"), ["192.168.0.1:80/TCP", "fd00:2::1:80/TCP"]);
+
+    let mut published = pod_on("n1", "q", "web", "");
+    published.spec.as_mut().unwrap().containers[0].ports =
+        vec![fairlead_proto::v1::ContainerPort { host_port: 8080, ..container_port("", 80, "TCP") }];
+    world.create(published);
+    let has_ipv6 = |world: &World| world.endpoints("web").contains(&"fd00:2::1:8080/TCP".to_owned());
+    world.report("q", |pod| pod.pod_ip = "192.168.0.1".into());
+    assert!(!has_ipv6(&world), "a host port may be published in one family only");
+    world.report("q", |pod| (pod.pod_ip, pod.dual_stack_host_ports) = ("192.168.0.1".into(), true));
+    assert!(has_ipv6(&world));
 }
 
 #[test]
