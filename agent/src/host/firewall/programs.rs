@@ -45,7 +45,7 @@ fn has_legacy_table(family: Family, name: &str) -> bool {
         Ok(names) => names.lines().any(|line| line == name),
         // Only root may read the names. The table's module is loaded on its first use.
         Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-            Path::new(&format!("/sys/module/{prefix}table_{name}")).exists() || is_legacy_the_default()
+            Path::new(&format!("/sys/module/{prefix}table_{name}/initstate")).exists() || is_legacy_the_default()
         }
         Err(_) => false,
     }
