@@ -39,7 +39,7 @@ use crate::dataplane::Dataplane;
 use crate::drift::Drifts;
 use crate::former::Former;
 use crate::health::HealthChecks;
-use crate::host::Host;
+use crate::host::{Host, PublishedBySource};
 use crate::inspect::Inspector;
 use crate::kernel::dry_run::DryRun;
 use crate::kernel::linux::{Iptables, Ipvs, Nftables};
@@ -218,9 +218,9 @@ impl Start {
         let sync = Sync::new((greeting, certificate.clone()), shared.clone(), dataplane, kept).tells(standing.clone());
         let sync = sync.with_host(host.node_ip.clone(), host.report);
         let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
-        let (sync, told) = look_for_workloads(sync, (&config, &shared), &mut tasks, &cancel)?;
+        let (sync, told) = look_for_workloads(sync, (&config, &shared, host.published), &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        let probes = Probes::new(shared.clone(), sync.book(), node_ip, (told, bus));
+        let probes = Probes::new(shared.clone(), sync.book(), host.node_ip, (told, bus));
         let reconcile = Reconcile::new(shared, kernel, facts, progress).watched(asked, drifts).tells(standing);
         tasks.spawn_apart("reconcile", reconcile.with_host(host.manager).run(cancel.clone()));
         tasks.spawn("sync", sync.run(cancel.clone()));
@@ -241,7 +241,7 @@ impl Start {
 /// Starts to look for workloads of this host, if that is wanted; what it says of them.
 fn look_for_workloads(
     sync: Sync,
-    (config, shared): (&Config, &Arc<Shared>),
+    (config, shared, published): (&Config, &Arc<Shared>, watch::Sender<PublishedBySource>),
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Result<(Sync, Told), AgentError> {
@@ -259,6 +259,7 @@ fn look_for_workloads(
         channel: connected,
         locals,
         report: report.clone(),
+        published,
     };
     let workloads = Workloads::new(settings, links).map_err(AgentError::Config)?;
     tasks.spawn("workload", workloads.run(cancel.clone()));

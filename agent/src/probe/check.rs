@@ -1,12 +1,10 @@
-//! One probe: httpGet, tcpSocket or grpc, as the kubelet makes them and with its words.
+//! One probe: httpGet, tcpSocket, grpc or exec, run as the kubelet runs it and with its messages.
 
+use crate::probe::address::{Ports, Target};
 use crate::probe::exec::Runner;
+use crate::probe::http::HttpGet;
 use crate::workload::local::Local;
-use bytes::Bytes;
-use fairlead_proto::v1::{Container, ContainerPort, HttpHeader, IntOrString, int_or_string};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri, header};
-use http_body_util::Empty;
-use hyper_util::rt::TokioIo;
+use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -17,20 +15,14 @@ use tonic_health::pb::health_client::HealthClient;
 /// Success, or what went wrong.
 pub type Outcome = Result<(), String>;
 
+/// The `User-Agent` of HTTP and gRPC probes. Applications recognize probes by its prefix.
+pub const USER_AGENT: &str = concat!("kube-probe/fairlead-", env!("CARGO_PKG_VERSION"));
+
 /// What to ask.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Check {
     /// GET; 200 to 399 is success.
-    Http {
-        /// Host to connect to: an address, or a name.
-        host: String,
-        /// Port.
-        port: u16,
-        /// Path and query.
-        path: Uri,
-        /// Headers, `Host` included.
-        headers: HeaderMap,
-    },
+    Http(Box<HttpGet>),
     /// A connection that opens is success.
     Tcp {
         /// Host.
@@ -59,11 +51,11 @@ pub enum Check {
 }
 
 impl Check {
-    /// The check of a container's readiness probe. `at`: the pod's address, and whether its ports are reached as
-    /// published on the node; `local`: what this host says of the pod.
+    /// Plans one probe of a container. `target` is where the pod is reached, or why it cannot be; `local` is what this
+    /// host declares for the pod.
     #[must_use]
-    pub fn plan(container: &Container, at: Option<(IpAddr, bool)>, local: Option<&Local>) -> Self {
-        plan(container, at, local).unwrap_or_else(Self::Never)
+    pub fn plan(container: &Container, probe: &Probe, target: &Result<Target, String>, local: Option<&Local>) -> Self {
+        plan(container, probe, target, local).unwrap_or_else(Self::Never)
     }
 
     /// Asks once.
@@ -71,123 +63,77 @@ impl Check {
         let asked = async {
             match self {
                 Self::Exec { user, command } => runner.run(user, command, timeout).await,
-                Self::Http { host, port, path, headers } => http((host, *port), path, headers).await,
+                Self::Http(get) => get.run().await,
                 Self::Tcp { host, port } => connect(host, *port).await.map(|_| ()),
                 Self::Grpc { address, port, service } => grpc(*address, *port, service).await,
-                Self::Never(_) => Ok(()),
+                Self::Never(reason) => Err(reason.clone()),
             }
         };
-        if let Self::Never(reason) = self {
-            return Err(reason.clone());
-        }
         // A command is ended by systemd in time, and says how.
         let limit = if matches!(self, Self::Exec { .. }) { Duration::MAX } else { timeout };
         let outcome = tokio::time::timeout(limit, asked).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())));
-        outcome.map_err(|what| format!("Readiness probe failed: {what}"))
+        outcome.unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())))
     }
 }
 
-fn plan(container: &Container, at: Option<(IpAddr, bool)>, local: Option<&Local>) -> Result<Check, String> {
-    let probe = container.readiness_probe.clone().unwrap_or_default();
+fn plan(
+    container: &Container,
+    probe: &Probe,
+    target: &Result<Target, String>,
+    local: Option<&Local>,
+) -> Result<Check, String> {
     if let Some(exec) = &probe.exec {
         // Whoever may write pods may not thereby run commands on hosts.
-        let own = local.filter(|local| local.commands.get(&container.name) == Some(&exec.command));
-        let user = own.map(|local| local.user.clone()).ok_or(
-            "readinessProbe.exec is made for workloads of the node's own files and units: use httpGet, tcpSocket or grpc",
-        )?;
+        let declared = (container.name.clone(), exec.command.clone());
+        let own = local.filter(|local| local.commands.contains(&declared));
+        let user = own
+            .map(|local| local.user.clone())
+            .ok_or("exec is made for workloads of the node's own files and units: use httpGet, tcpSocket or grpc")?;
         return Ok(Check::Exec { user, command: exec.command.clone() });
     }
-    let reached = || {
-        at.ok_or_else(|| "the pod has no address to probe: give it status.podIP, hostNetwork or a hostPort".to_owned())
-    };
-    let host = |given: &str| {
-        if given.is_empty() { reached().map(|(ip, _)| ip.to_string()) } else { Ok(given.to_owned()) }
-    };
-    let published = at.is_some_and(|(_, published)| published);
-    if let Some(get) = probe.http_get {
-        if !matches!(get.scheme.as_str(), "" | "HTTP") {
-            return Err(format!(
-                "readinessProbe.httpGet.scheme {} is not supported yet: use HTTP or tcpSocket",
-                get.scheme
-            ));
+    // The pod's port mappings do not apply to another host.
+    let destination = |host: &str| match target {
+        Ok(target) if host.is_empty() || host.parse() == Ok(target.ip) => {
+            Ok((target.ip.to_string(), target.ports(container)))
         }
-        let (host, port) = (host(&get.host)?, port(container, get.port.as_ref(), published)?);
-        let path = if get.path.starts_with('/') { get.path } else { format!("/{}", get.path) };
-        let path: Uri = path.parse().map_err(|_| format!("readinessProbe.httpGet.path {path:?} is not a path"))?;
-        let headers = headers(&get.http_headers, &authority(&host, port))?;
-        return Ok(Check::Http { host, port, path, headers });
+        Err(reason) if host.is_empty() => Err(reason.clone()),
+        _ => Ok((host.to_owned(), Ports::default())),
+    };
+    if let Some(get) = &probe.http_get {
+        let (host, ports) = destination(&get.host)?;
+        let port = port(container, get.port.as_ref(), &ports)?;
+        return Ok(Check::Http(Box::new(HttpGet::new(get, &authority(&host, port), ports)?)));
     }
-    if let Some(tcp) = probe.tcp_socket {
-        return Ok(Check::Tcp { host: host(&tcp.host)?, port: port(container, tcp.port.as_ref(), published)? });
+    if let Some(tcp) = &probe.tcp_socket {
+        let (host, ports) = destination(&tcp.host)?;
+        return Ok(Check::Tcp { host, port: port(container, tcp.port.as_ref(), &ports)? });
     }
-    if let Some(grpc) = probe.grpc {
+    if let Some(grpc) = &probe.grpc {
         let given = IntOrString { value: Some(int_or_string::Value::Int(grpc.port)) };
-        let (address, _) = reached()?;
-        return Ok(Check::Grpc {
-            address,
-            port: port(container, Some(&given), published)?,
-            service: grpc.service.unwrap_or_default(),
-        });
+        let target = target.clone()?;
+        let port = port(container, Some(&given), &target.ports(container))?;
+        return Ok(Check::Grpc { address: target.ip, port, service: grpc.service.clone().unwrap_or_default() });
     }
-    Err("readinessProbe asks nothing: give it httpGet, tcpSocket or grpc".to_owned())
+    Err("the probe has no handler: give it httpGet, tcpSocket or grpc".to_owned())
 }
 
-/// The port to connect to: a number, or the name of one of the container's; as published on the node if so reached.
-fn port(container: &Container, given: Option<&IntOrString>, published: bool) -> Result<u16, String> {
-    let value = given.and_then(|given| given.value.as_ref());
-    let number = match value {
+/// Resolves a port number or name to the port to connect to.
+fn port(container: &Container, given: Option<&IntOrString>, ports: &Ports) -> Result<u16, String> {
+    let number = match given.and_then(|given| given.value.as_ref()) {
         Some(int_or_string::Value::Int(number)) => *number,
         Some(int_or_string::Value::Str(name)) => {
             let named = container.ports.iter().find(|port| port.name == *name).map(|port| port.container_port);
             // A string may also be a number.
-            named.or_else(|| name.parse().ok()).ok_or_else(|| {
-                format!("readinessProbe names port {name:?}, which container {} doesn't have", container.name)
-            })?
+            named
+                .or_else(|| name.parse().ok())
+                .ok_or_else(|| format!("container {} has no port named {name:?}", container.name))?
         }
         None => 0,
     };
-    let number = if published { host_port(container, number)? } else { number };
-    u16::try_from(number)
-        .ok()
-        .filter(|port| *port != 0)
-        .ok_or_else(|| format!("readinessProbe port {number} is not a port number"))
-}
-
-/// Where a container's port is published. One that isn't would be somebody else's at the node's address.
-fn host_port(container: &Container, number: i32) -> Result<i32, String> {
-    let is = |port: &&ContainerPort| {
-        port.container_port == number && port.host_port != 0 && matches!(port.protocol.as_str(), "" | "TCP")
-    };
-    container.ports.iter().find(is).map(|port| port.host_port).ok_or_else(|| {
-        format!(
-            "readinessProbe port {number} is not published on the node: give it a hostPort, or the pod a status.podIP"
-        )
+    let valid = u16::try_from(number).ok().filter(|port| *port != 0);
+    ports.resolve(valid.ok_or_else(|| format!("port {number} is not a port number"))?).ok_or_else(|| {
+        format!("port {number} is not published on the node: give it a hostPort, or the pod a status.podIP")
     })
-}
-
-fn headers(given: &[HttpHeader], authority: &str) -> Result<HeaderMap, String> {
-    let mut headers = HeaderMap::new();
-    headers.insert(
-        header::USER_AGENT,
-        HeaderValue::from_static(concat!("kube-probe/fairlead-", env!("CARGO_PKG_VERSION"))),
-    );
-    headers.insert(header::ACCEPT, HeaderValue::from_static("*/*"));
-    let host = HeaderValue::from_str(authority).map_err(|_| format!("{authority:?} is not a host"))?;
-    headers.insert(header::HOST, host);
-    let mut fresh = std::collections::BTreeSet::new();
-    for one in given {
-        let wrong = |_| format!("readinessProbe header {:?} can't be sent", one.name);
-        let name = HeaderName::from_bytes(one.name.as_bytes()).map_err(|_| wrong(()))?;
-        let value = HeaderValue::from_str(&one.value).map_err(|_| wrong(()))?;
-        // A given header replaces ours; given twice, it is sent twice.
-        if fresh.insert(name.as_str().to_owned()) {
-            headers.insert(name, value);
-        } else {
-            headers.append(name, value);
-        }
-    }
-    Ok(headers)
 }
 
 fn authority(host: &str, port: u16) -> String {
@@ -197,31 +143,16 @@ fn authority(host: &str, port: u16) -> String {
     }
 }
 
-async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
+/// Opens a TCP connection to an address or a name.
+pub async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
     TcpStream::connect((host, port)).await.map_err(|error| format!("dial tcp {}: {error}", authority(host, port)))
-}
-
-async fn http((host, port): (&str, u16), path: &Uri, headers: &HeaderMap) -> Outcome {
-    let stream = connect(host, port).await?;
-    let failed = |error: hyper::Error| format!("Get \"http://{}{path}\": {error}", authority(host, port));
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(failed)?;
-    // Ends with this probe: its task is aborted when the set is dropped.
-    let mut connections = tokio::task::JoinSet::new();
-    connections.spawn(connection);
-    let mut request = Request::new(Empty::<Bytes>::new());
-    *request.uri_mut() = path.clone();
-    request.headers_mut().clone_from(headers);
-    let response = sender.send_request(request).await.map_err(failed)?;
-    match response.status().as_u16() {
-        200..400 => Ok(()),
-        code => Err(format!("HTTP probe failed with statuscode: {code}")),
-    }
 }
 
 async fn grpc(address: IpAddr, port: u16, service: &str) -> Outcome {
     let authority = authority(&address.to_string(), port);
-    let endpoint =
-        tonic::transport::Endpoint::from_shared(format!("http://{authority}")).map_err(|error| error.to_string())?;
+    let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{authority}"))
+        .and_then(|endpoint| endpoint.user_agent(USER_AGENT))
+        .map_err(|error| error.to_string())?;
     let channel = endpoint
         .connect()
         .await
@@ -240,7 +171,7 @@ async fn grpc(address: IpAddr, port: u16, service: &str) -> Outcome {
 }
 
 /// The innermost reason.
-fn cause(error: &dyn std::error::Error) -> String {
+pub fn cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;
@@ -251,7 +182,7 @@ fn cause(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{ExecAction, GrpcAction, HttpGetAction, Probe, TcpSocketAction};
+    use fairlead_proto::v1::{ContainerPort, ExecAction, GrpcAction, HttpGetAction, HttpHeader, TcpSocketAction};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
 
@@ -260,6 +191,12 @@ mod tests {
 
     fn runner() -> Runner {
         Runner::new(crate::workload::systemd::Bus::Off)
+    }
+
+    /// Plans the readiness probe of a pod at an address, which is the node's if the flag is set.
+    fn readiness(container: &Container, at: Option<(IpAddr, bool)>, local: Option<&Local>) -> Check {
+        let target = at.map(|(ip, is_node)| Target { ip, is_node, host_network: false }).ok_or("no address".to_owned());
+        Check::plan(container, container.readiness_probe.as_ref().unwrap(), &target, local)
     }
 
     fn number(port: u16) -> Option<IntOrString> {
@@ -316,7 +253,7 @@ mod tests {
             let headers = [("X-A", "1"), ("x-a", "2"), ("Host", "web.local")];
             probe.http_get.as_mut().unwrap().http_headers =
                 headers.map(|(name, value)| HttpHeader { name: name.into(), value: value.into() }).to_vec();
-            let outcome = Check::plan(&container(probe), HERE, None).run(&runner(), SECOND).await;
+            let outcome = readiness(&container(probe), HERE, None).run(&runner(), SECOND).await;
             assert_eq!(outcome.is_ok(), ready, "{status}: {outcome:?}");
             let request = served.await.unwrap().to_lowercase();
             assert!(request.starts_with("get /healthz?full=1 http/1.1\r\n"), "{request}");
@@ -334,8 +271,8 @@ mod tests {
     #[tokio::test]
     async fn failures_say_what_happened() {
         let (port, _served) = serve("503 x").await;
-        let outcome = Check::plan(&container(get("/", number(port))), HERE, None).run(&runner(), SECOND).await;
-        assert_eq!(outcome.unwrap_err(), "Readiness probe failed: HTTP probe failed with statuscode: 503");
+        let outcome = readiness(&container(get("/", number(port))), HERE, None).run(&runner(), SECOND).await;
+        assert_eq!(outcome.unwrap_err(), "HTTP probe failed with statuscode: 503");
         let closed = { TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port() };
         for probe in [
             get("/", number(closed)),
@@ -345,12 +282,12 @@ mod tests {
             },
             Probe { grpc: Some(GrpcAction { port: closed.into(), service: None }), ..Probe::default() },
         ] {
-            let said = Check::plan(&container(probe), HERE, None).run(&runner(), SECOND).await.unwrap_err();
+            let said = readiness(&container(probe), HERE, None).run(&runner(), SECOND).await.unwrap_err();
             assert!(said.contains("refused"), "{said}");
         }
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = silent.local_addr().unwrap().port();
-        let said = Check::plan(&container(get("/", number(port))), HERE, None)
+        let said = readiness(&container(get("/", number(port))), HERE, None)
             .run(&runner(), Duration::from_millis(20))
             .await
             .unwrap_err();
@@ -359,7 +296,7 @@ mod tests {
             tcp_socket: Some(TcpSocketAction { port: number(port), ..TcpSocketAction::default() }),
             ..Probe::default()
         };
-        assert_eq!(Check::plan(&container(open), HERE, None).run(&runner(), SECOND).await, Ok(()));
+        assert_eq!(readiness(&container(open), HERE, None).run(&runner(), SECOND).await, Ok(()));
     }
 
     #[tokio::test]
@@ -376,7 +313,7 @@ mod tests {
                 grpc: Some(GrpcAction { port: port.into(), service: Some(service.into()) }),
                 ..Probe::default()
             };
-            let check = Check::plan(&container(probe), HERE, None);
+            let check = readiness(&container(probe), HERE, None);
             async move { check.run(&runner(), SECOND).await }
         };
         assert_eq!(ask("up").await, Ok(()));
@@ -387,12 +324,12 @@ mod tests {
 
     #[test]
     fn ports_by_name_and_as_published() {
-        let check = |port, published| match Check::plan(
-            &container(get("/", port)),
+        let check = |port, published| match readiness(
+            &container(Probe { tcp_socket: Some(TcpSocketAction { port, host: String::new() }), ..Probe::default() }),
             Some(([10, 0, 0, 1].into(), published)),
             None,
         ) {
-            Check::Http { port, .. } => Ok(port),
+            Check::Tcp { port, .. } => Ok(port),
             Check::Never(reason) => Err(reason),
             other => panic!("{other:?}"),
         };
@@ -408,18 +345,28 @@ mod tests {
         assert!(check(None, false).is_err());
     }
 
+    #[test]
+    fn port_mappings_do_not_apply_to_another_host() {
+        for (host, expected) in [("10.0.0.1", 8080), ("10.0.0.2", 80), ("db.example", 80)] {
+            let tcp_socket = Some(TcpSocketAction { port: number(80), host: host.into() });
+            let container = container(Probe { tcp_socket, ..Probe::default() });
+            let check = readiness(&container, Some(([10, 0, 0, 1].into(), true)), None);
+            assert_eq!(check, Check::Tcp { host: host.into(), port: expected });
+        }
+    }
+
     #[tokio::test]
     async fn what_can_not_be_asked_says_so_in_one_sentence() {
         let exec = Probe { exec: Some(ExecAction { command: vec!["true".into()] }), ..Probe::default() };
-        let mut https = get("/", number(443));
-        https.http_get.as_mut().unwrap().scheme = "HTTPS".into();
+        let mut ftp = get("/", number(443));
+        ftp.http_get.as_mut().unwrap().scheme = "FTP".into();
         for (probe, at, part) in [
             (exec, HERE, "exec is made for"),
-            (https, HERE, "HTTPS is not supported"),
+            (ftp, HERE, "is not HTTP or HTTPS"),
             (get("/", number(80)), None, "no address"),
-            (Probe::default(), HERE, "asks nothing"),
+            (Probe::default(), HERE, "no handler"),
         ] {
-            let said = Check::plan(&container(probe), at, None).run(&runner(), SECOND).await.unwrap_err();
+            let said = readiness(&container(probe), at, None).run(&runner(), SECOND).await.unwrap_err();
             assert!(said.contains(part) && said.lines().count() == 1, "{said}");
         }
     }

@@ -94,7 +94,7 @@ fn properties<'a>(program: &'a str, (user, command): (&'a str, &'a [String]), ti
     let exec: Vec<(&str, Vec<String>, bool)> =
         vec![(program, command.iter().map(|word| literal(word)).collect(), false)];
     vec![
-        ("Description", Value::from("readiness probe of fairlead")),
+        ("Description", Value::from("Fairlead exec probe")),
         // Its job ends when the command does.
         ("Type", Value::from("oneshot")),
         ("ExecStart", Value::from(exec)),

@@ -3,24 +3,29 @@
 //! INVARIANT: a pod that the cluster believes ready stays so until its probe failed as often as it asks for; an agent
 //! that starts again takes nobody out.
 
+mod address;
 mod check;
 mod exec;
+mod http;
 mod pod;
+mod tls;
 
 use crate::book::Book;
 use crate::shared::Shared;
 use crate::workload::Told;
 use crate::workload::local::Locals;
 use crate::workload::systemd::Bus;
+use address::NodeAddresses;
 use exec::Runner;
 use fairlead_proto::v1::Pod;
-use fairlead_proto::view::NamespacedName;
+use fairlead_proto::view::{NamespacedName, NodeView};
 use pod::{Face, Tools, Watched};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Probes that begin together are spread by this much each.
@@ -30,19 +35,28 @@ const SPREAD: Duration = Duration::from_millis(50);
 pub struct Probes {
     shared: Arc<Shared>,
     tools: Tools,
-    node_ip: IpAddr,
+    node_ip: watch::Receiver<IpAddr>,
+    addresses: NodeAddresses,
     told: Told,
     locals: Arc<Locals>,
     watched: BTreeMap<NamespacedName, Watched>,
 }
 
 impl Probes {
-    /// Makes the task. Pods of the host's network, or with a published port, are reached at `node_ip`; `told`: what
-    /// this host itself says of them, and the bus on which commands are run.
+    /// Makes the task. Pods of the host's network, or with a published port, are reached at `node_ip`, and move
+    /// when it changes. `told`: what this host itself says of them, and the bus on which commands are run.
     #[must_use]
-    pub fn new(shared: Arc<Shared>, book: Arc<Book>, node_ip: IpAddr, (told, bus): (Told, Bus)) -> Self {
+    pub fn new(
+        shared: Arc<Shared>,
+        book: Arc<Book>,
+        node_ip: watch::Receiver<IpAddr>,
+        (told, bus): (Told, Bus),
+    ) -> Self {
         let tools = Tools { book, runner: Arc::new(Runner::new(bus)) };
-        Self { shared, tools, node_ip, told, locals: Arc::default(), watched: BTreeMap::new() }
+        // The saved view has the address of the previous run, in case it changed while the agent was stopped.
+        let saved = shared.look(registered_addresses).first().copied();
+        let addresses = NodeAddresses::new(saved.unwrap_or_else(|| *node_ip.borrow()));
+        Self { shared, tools, node_ip, addresses, told, locals: Arc::default(), watched: BTreeMap::new() }
     }
 
     /// Runs until cancelled; inside a network namespace if one is given.
@@ -78,7 +92,9 @@ impl Probes {
         loop {
             view.borrow_and_update();
             let told = self.told.borrow_and_update().clone().unwrap_or_default();
-            let is_news = told != self.locals;
+            let moved =
+                self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.look(registered_addresses));
+            let is_news = moved || told != self.locals;
             self.locals = told;
             if let Some((changes, all)) = self.shared.take_for_probes() {
                 if all {
@@ -96,7 +112,7 @@ impl Probes {
                 }
             }
             if is_news {
-                // Commands may be others.
+                // Commands and addresses may have changed.
                 let pods = self.shared.look(|view| view.pods.clone());
                 let watched: Vec<_> = self.watched.keys().cloned().collect();
                 watched.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
@@ -109,6 +125,7 @@ impl Probes {
                 changed = view.changed() => if changed.is_err() { return },
                 // Nobody says anything where workloads aren't looked for.
                 Ok(()) = self.told.changed() => {}
+                Ok(()) = self.node_ip.changed() => {}
             }
         }
     }
@@ -118,7 +135,7 @@ impl Probes {
             return self.forget(name);
         };
         let local = self.locals.get(name);
-        let face = Face::of(pod, self.node_ip, local);
+        let face = Face::of(pod, &self.addresses, local);
         match self.watched.get_mut(name).filter(|watched| watched.face == face) {
             Some(watched) => watched.mark(pod),
             None => {
@@ -138,6 +155,53 @@ impl Probes {
     }
 }
 
+/// Returns the addresses that the cluster has for this node, primary first. Without pods they are not needed.
+fn registered_addresses(view: &NodeView) -> Vec<IpAddr> {
+    let node = view.pods.values().find_map(|pod| view.nodes.get(&pod.spec.as_ref()?.node_name));
+    node.iter().flat_map(|node| &node.addresses).filter_map(|address| address.parse().ok()).collect()
+}
+
 fn is_finished(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{NodeDelta, NodeItem, ObjectMeta, PodSpec, PodStatus};
+
+    async fn next_address(book: &Book) -> String {
+        loop {
+            if let Some(report) = book.take(1).pop() {
+                assert!(report.ready);
+                return report.pod_ip;
+            }
+            tokio::time::timeout(Duration::from_secs(10), book.changed()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn pods_follow_the_nodes_address_across_a_restart_and_while_running() {
+        let pod = Pod {
+            metadata: Some(ObjectMeta { namespace: "default".into(), name: "web".into(), ..ObjectMeta::default() }),
+            spec: Some(PodSpec { node_name: "n1".into(), host_network: true, ..PodSpec::default() }),
+            status: Some(PodStatus { pod_ip: "192.0.2.1".into(), ..PodStatus::default() }),
+            ..Pod::default()
+        };
+        let node = NodeItem { name: "n1".into(), addresses: vec!["192.0.2.1".into()], ..NodeItem::default() };
+        let mut view = NodeView::default();
+        view.fold(&NodeDelta { to: 1, upsert_nodes: vec![node], upsert_pods: vec![pod], ..NodeDelta::default() })
+            .unwrap();
+        let (shared, book) = (Arc::new(Shared::new(view, Default::default())), Arc::new(Book::default()));
+        let (address, node_ip) = watch::channel(IpAddr::from([192, 0, 2, 2]));
+        let told = watch::channel(Some(Arc::default())).1;
+        let probes = Probes::new(shared, book.clone(), node_ip, (told, Bus::Off));
+        let running = tokio::spawn(probes.run(None, CancellationToken::new()));
+        assert_eq!(next_address(&book).await, "192.0.2.2");
+        address.send_replace([192, 0, 2, 3].into());
+        assert_eq!(next_address(&book).await, "192.0.2.3");
+        drop(address);
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        assert!(!running.is_finished());
+    }
 }

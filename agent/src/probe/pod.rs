@@ -1,21 +1,24 @@
-//! One pod under watch: a worker for each container with a readiness probe, and the word that follows from them.
+//! One pod under watch: a worker for each container with a startup or readiness probe, and the report that follows from them.
 
 use crate::book::Book;
+use crate::probe::address::{NodeAddresses, Target};
 use crate::probe::check::{Check, Outcome};
 use crate::probe::exec::Runner;
 use crate::workload::local::Local;
+use fairlead_proto::convert::probe::startup_probes;
 use fairlead_proto::model::workload::Mark;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec, Probe};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 30;
 /// Bytes of probe output kept.
 const MESSAGE_BYTES: usize = 4096;
+const NOT_PROBED: &str = "not probed yet";
 
 /// What of a pod its watch depends on; another face gets a new watch.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,59 +26,38 @@ pub struct Face {
     /// Incarnation.
     pub uid: String,
     spec: PodSpec,
-    address: Address,
+    /// Startup probes by container name.
+    startup_probes: BTreeMap<String, Probe>,
+    /// Where the pod is reached, or why it has no address.
+    target: Result<Target, String>,
     /// The run of a workload of this host that it stands for, if it does.
     run: Option<String>,
     /// What this host says of its commands, and who runs them.
     local: Option<Local>,
 }
 
-/// Where a pod is reached.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Address {
-    Unknown,
-    /// An address of its own, or one that was given.
-    Own(IpAddr),
-    /// The node's, which the API doesn't know yet.
-    Node(IpAddr),
-}
-
-impl Address {
-    fn ip(self) -> Option<IpAddr> {
-        match self {
-            Self::Unknown => None,
-            Self::Own(ip) | Self::Node(ip) => Some(ip),
-        }
-    }
-}
-
 impl Face {
     /// Of a pod on a node; `local`: what this host says of it.
     #[must_use]
-    pub fn of(pod: &Pod, node_ip: IpAddr, local: Option<&Local>) -> Self {
+    pub fn of(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Self {
         let spec = pod.spec.clone().unwrap_or_default();
         let metadata = pod.metadata.clone().unwrap_or_default();
         let run = Mark::read(&metadata.annotations).map(|mark| mark.run.to_owned());
-        let given = pod.status.as_ref().and_then(|status| status.pod_ip.parse().ok());
-        // What we reported is no address of its own, also if the node has another one by now.
-        let given = given.filter(|_| run.is_none() || local.is_none_or(|local| !local.at_node));
-        let published = || spec.containers.iter().flat_map(|one| &one.ports).any(|port| port.host_port != 0);
-        let address = match given {
-            // What we reported ourselves comes back as given; it is the same face.
-            Some(ip) if ip == node_ip && (spec.host_network || published()) => Address::Node(ip),
-            Some(ip) => Address::Own(ip),
-            None if spec.host_network || published() => Address::Node(node_ip),
-            None => Address::Unknown,
-        };
+        let local = local.filter(|_| run.is_some());
+        let target = Target::of(pod, node, local);
+        let startup_probes =
+            startup_probes(pod).into_iter().map(|one| (one.container.name.clone(), one.probe)).collect();
         // Whether it is held is no part of it: that comes and goes.
-        let local = local.filter(|local| run.is_some() && !local.commands.is_empty());
+        let local = local.filter(|local| !local.commands.is_empty());
         let local = local.map(|local| Local { held: None, ..local.clone() });
-        Self { uid: metadata.uid, spec, address, run, local }
+        Self { uid: metadata.uid, spec, startup_probes, target, run, local }
     }
 
     /// Why it isn't ready, as far as this host says.
     fn held(&self, local: Option<&Local>) -> Option<String> {
-        self.run.as_deref().zip(local).and_then(|(run, local)| local.held(run)).map(str::to_owned)
+        let (run, local) = self.run.as_deref().zip(local)?;
+        let unreachable = self.target.as_ref().err().filter(|_| local.family.is_some());
+        local.held(run).map(str::to_owned).or_else(|| unreachable.cloned())
     }
 }
 
@@ -112,11 +94,14 @@ impl Watched {
             namespace: metadata.namespace,
             name: metadata.name,
             uid: metadata.uid,
-            pod_ip: if let Address::Node(ip) = face.address { ip.to_string() } else { String::new() },
+            pod_ip: face.target.iter().filter(|target| target.is_node).map(|target| target.ip.to_string()).collect(),
+            dual_stack_host_ports: local.is_some_and(|local| local.at_node && local.dual_stack_host_ports),
             ..PodReadiness::default()
         };
-        let containers: Vec<Container> =
-            counted(&face.spec).filter(|one| one.readiness_probe.is_some()).cloned().collect();
+        // A ready pod has started, so its startup probes do not run again.
+        let startup = |container: &Container| face.startup_probes.get(&container.name).filter(|_| !believed);
+        let containers: Vec<&Container> =
+            counted(&face.spec).filter(|one| one.readiness_probe.is_some() || startup(one).is_some()).collect();
         let states = containers.iter().map(|one| State::new(&one.name, believed)).collect();
         let word = Arc::new(Word {
             book: tools.book.clone(),
@@ -124,11 +109,13 @@ impl Watched {
         });
         let mut workers = JoinSet::new();
         for (index, container) in containers.into_iter().enumerate() {
-            let at = face.address.ip().map(|ip| (ip, publishes(&face)));
-            let check = Check::plan(&container, at, face.local.as_ref());
+            let plan = |probe: &Probe| Planned {
+                check: Check::plan(container, probe, &face.target, face.local.as_ref()),
+                timing: Timing::of(probe),
+            };
             let worker = Worker {
-                check,
-                timing: Timing::of(container.readiness_probe.as_ref()),
+                startup: startup(container).map(plan),
+                readiness: container.readiness_probe.as_ref().map(plan),
                 index,
                 believed,
                 word: word.clone(),
@@ -198,11 +185,6 @@ fn counted(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter().chain(spec.init_containers.iter().filter(|one| one.restart_policy == "Always"))
 }
 
-/// Its ports are reached as published on the node.
-fn publishes(face: &Face) -> bool {
-    matches!(face.address, Address::Node(_)) && !face.spec.host_network
-}
-
 fn believed_ready(pod: &Pod) -> bool {
     let conditions = pod.status.iter().flat_map(|status| &status.conditions);
     conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
@@ -233,7 +215,7 @@ struct State {
 
 impl State {
     fn new(container: &str, believed: bool) -> Self {
-        Self { container: container.to_owned(), ready: believed, probed: false, message: "not probed yet".to_owned() }
+        Self { container: container.to_owned(), ready: believed, probed: false, message: NOT_PROBED.to_owned() }
     }
 }
 
@@ -283,9 +265,8 @@ struct Timing {
 }
 
 impl Timing {
-    fn of(probe: Option<&Probe>) -> Self {
+    fn of(probe: &Probe) -> Self {
         let seconds = |given: i32, default: u32| Duration::from_secs(u64::from(count(given, default)));
-        let probe = probe.cloned().unwrap_or_default();
         Self {
             initial_delay: seconds(probe.initial_delay_seconds, 0),
             period: seconds(probe.period_seconds, 10),
@@ -301,10 +282,25 @@ fn count(given: i32, default: u32) -> u32 {
     u32::try_from(given).ok().filter(|given| *given > 0).unwrap_or(default)
 }
 
-/// Probes one container.
-struct Worker {
+/// A probe and its schedule.
+struct Planned {
     check: Check,
     timing: Timing,
+}
+
+impl Planned {
+    /// Ticks once a period, starting `delay` after `begun` or now, whichever is later.
+    fn ticks(&self, begun: Instant, delay: Duration) -> Interval {
+        let mut ticks = tokio::time::interval_at((begun + delay).max(Instant::now()), self.timing.period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticks
+    }
+}
+
+/// Probes one container.
+struct Worker {
+    startup: Option<Planned>,
+    readiness: Option<Planned>,
     index: usize,
     believed: bool,
     word: Arc<Word>,
@@ -313,19 +309,49 @@ struct Worker {
 
 impl Worker {
     async fn run(self, spread: Duration) {
-        // One that is believed ready has been up for a while.
-        let delay = if self.believed { Duration::ZERO } else { self.timing.initial_delay };
-        let begin = Instant::now() + delay + spread.min(self.timing.period);
-        let mut ticks = tokio::time::interval_at(begin, self.timing.period);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // As with the kubelet, both initial delays count from the start of the container.
+        let begun = Instant::now();
+        let ticks = |probe: &Planned| {
+            // One that is believed ready has been up for a while.
+            let delay = if self.believed { Duration::ZERO } else { probe.timing.initial_delay };
+            probe.ticks(begun, delay + spread.min(probe.timing.period))
+        };
+        if let Some(startup) = &self.startup {
+            self.wait_for_startup(startup, ticks(startup)).await;
+            // Replaces the message of the last failure.
+            let outcome = if self.readiness.is_some() { Err(NOT_PROBED.to_owned()) } else { Ok(()) };
+            self.note(&outcome, true);
+        }
+        if let Some(readiness) = &self.readiness {
+            self.watch_readiness(readiness, ticks(readiness)).await;
+        }
+    }
+
+    /// Returns at the first success. The kubelet restarts a container at the failure threshold; the agent cannot, so it
+    /// reports that the threshold was reached and keeps probing.
+    async fn wait_for_startup(&self, probe: &Planned, mut ticks: Interval) {
+        let (threshold, mut failures) = (probe.timing.failure, 0_u32);
+        loop {
+            ticks.tick().await;
+            let Err(error) = probe.check.run(&self.runner, probe.timing.timeout).await else { return };
+            failures = failures.saturating_add(1);
+            let mut message = format!("Startup probe failed: {error}");
+            if failures >= threshold {
+                message += &format!(" (failureThreshold {threshold} reached; Fairlead does not restart workloads)");
+            }
+            self.note(&Err(message), true);
+        }
+    }
+
+    async fn watch_readiness(&self, probe: &Planned, mut ticks: Interval) {
         let (mut last, mut times) = (None, 0_u32);
         loop {
             ticks.tick().await;
-            let outcome = self.check.run(&self.runner, self.timing.timeout).await;
+            let outcome = probe.check.run(&self.runner, probe.timing.timeout).await;
             times = if last == Some(outcome.is_ok()) { times.saturating_add(1) } else { 1 };
             last = Some(outcome.is_ok());
-            let enough = if outcome.is_ok() { self.timing.success } else { self.timing.failure };
-            self.note(&outcome, times >= enough);
+            let enough = if outcome.is_ok() { probe.timing.success } else { probe.timing.failure };
+            self.note(&outcome.map_err(|error| format!("Readiness probe failed: {error}")), times >= enough);
         }
     }
 
@@ -349,44 +375,113 @@ impl Worker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE, Source};
+    use crate::plan::Family;
+    use crate::workload::form::{self, Place};
+    use fairlead_proto::model::workload::Source;
+    use fairlead_proto::v1::Condition;
+    use tokio::net::TcpListener;
+
+    fn watch(pod: &Pod, local: Option<&Local>) -> (Watched, Arc<Book>) {
+        let book = Arc::new(Book::default());
+        let tools = Tools { book: book.clone(), runner: Arc::new(Runner::new(crate::workload::systemd::Bus::Off)) };
+        let face = Face::of(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local);
+        (Watched::start(pod, face, (None, Duration::ZERO, local), &tools), book)
+    }
+
+    fn workload(fields: &str) -> Pod {
+        let forms = form::read(&format!("{{name: web, {fields}}}")).unwrap();
+        form::place(&forms[0], Place { node: "n1", source: Source::File, origin: "web.yaml", run: "" }).unwrap()
+    }
+
+    /// Waits for a report with `text` in its message, and fails if the pod is ready before that.
+    async fn report(book: &Book, text: Option<&str>) {
+        let wait = async {
+            loop {
+                if let Some(report) = book.take(1).pop() {
+                    assert!(text.is_none() || !report.ready, "ready while waiting for {text:?}");
+                    if text.map_or(report.ready, |text| report.message.contains(text)) {
+                        return;
+                    }
+                }
+                book.changed().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), wait).await.unwrap_or_else(|_| panic!("no report: {text:?}"));
+    }
+
+    /// Returns a socket that refuses connections until it listens, and a probe of it.
+    fn closed_port() -> (tokio::net::TcpSocket, String) {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let port = socket.local_addr().unwrap().port();
+        (socket, format!("{{tcpSocket: {{port: {port}}}, periodSeconds: 1, failureThreshold: 2}}"))
+    }
+
+    #[tokio::test]
+    async fn readiness_waits_for_the_startup_probe_even_past_its_failure_threshold() {
+        let ((startup, startup_probe), (readiness, readiness_probe)) = (closed_port(), closed_port());
+        let readiness: TcpListener = readiness.listen(16).unwrap();
+        let pod = workload(&format!("startupProbe: {startup_probe}, readinessProbe: {readiness_probe}"));
+        let (_watched, book) = watch(&pod, None);
+        report(&book, Some("Startup probe failed: dial tcp")).await;
+        report(&book, Some("failureThreshold 2 reached")).await;
+        let _startup = startup.listen(16).unwrap();
+        report(&book, None).await;
+        drop(readiness);
+        report(&book, Some("Readiness probe failed: dial tcp")).await;
+    }
+
+    #[tokio::test]
+    async fn a_startup_probe_alone_decides_readiness_and_does_not_run_for_a_ready_pod() {
+        let (socket, probe) = closed_port();
+        let mut pod = workload(&format!("startupProbe: {probe}"));
+        let (_watched, book) = watch(&pod, None);
+        report(&book, Some("Startup probe failed")).await;
+        let listener = socket.listen(16).unwrap();
+        report(&book, None).await;
+        drop(listener);
+        let ready = Condition { r#type: "Ready".into(), status: "True".into(), ..Condition::default() };
+        pod.status.get_or_insert_default().conditions = vec![ready];
+        let (restarted, book) = watch(&pod, None);
+        assert!(book.take(1)[0].ready && restarted.workers.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_startup_command_runs_only_if_this_host_declares_it() {
+        let mut pod = workload("startupProbe: {exec: {command: [/bin/true]}}");
+        let declared = |program: &str| Local {
+            commands: [("workload".to_owned(), vec![program.to_owned()])].into(),
+            user: "root".into(),
+            ..Local::default()
+        };
+        let refused = Some("Startup probe failed: exec is made for");
+        report(&watch(&pod, None).1.clone(), refused).await;
+        report(&watch(&pod, Some(&declared("/bin/false"))).1.clone(), refused).await;
+        report(&watch(&pod, Some(&declared("/bin/true"))).1.clone(), Some("don't run as root")).await;
+        pod.metadata.get_or_insert_default().annotations.clear();
+        report(&watch(&pod, Some(&declared("/bin/true"))).1.clone(), refused).await;
+    }
+
+    #[tokio::test]
+    async fn a_container_without_a_probe_is_not_ready_if_the_node_lacks_its_address_family() {
+        let local = Local { at_node: true, family: Some(Family::V6), ..Local::default() };
+        let (_watched, book) = watch(&workload("ports: [80]"), Some(&local));
+        report(&book, Some("only on IPv6")).await;
+    }
 
     #[test]
     fn absent_numbers_are_kubelets() {
         let seconds = Duration::from_secs;
         let kubelets =
             Timing { initial_delay: seconds(0), period: seconds(10), timeout: seconds(1), success: 1, failure: 3 };
-        assert_eq!(Timing::of(None), kubelets);
-        assert_eq!(Timing::of(Some(&Probe { period_seconds: -1, ..Probe::default() })), kubelets);
-        assert_eq!(Timing::of(Some(&Probe { period_seconds: 2, ..Probe::default() })).period, seconds(2));
-    }
-
-    #[test]
-    fn the_nodes_address_is_told_only_where_the_pod_is_reached_through_it() {
-        let node = IpAddr::from([10, 0, 0, 1]);
-        let mut pod = Pod::default();
-        assert_eq!(Face::of(&pod, node, None).address, Address::Unknown);
-        pod.spec.get_or_insert_default().host_network = true;
-        assert_eq!(Face::of(&pod, node, None).address, Address::Node(node));
-        pod.status.get_or_insert_default().pod_ip = "10.244.1.2".into();
-        let own = Address::Own([10, 244, 1, 2].into());
-        assert_eq!(Face::of(&pod, node, None).address, own);
-        // The node had that address when it reported a workload of its own.
-        let local = Local { at_node: true, ..Local::default() };
-        assert_eq!(Face::of(&pod, node, Some(&local)).address, own, "it is no workload of this host");
-        let marks = [(MIRROR, "1"), (SOURCE, Source::File.name()), (ORIGIN, "web"), (HASH, "1-2")];
-        pod.metadata.get_or_insert_default().annotations = marks.map(|(k, v)| (k.to_owned(), v.to_owned())).into();
-        assert_eq!(Face::of(&pod, node, Some(&local)).address, Address::Node(node));
-        assert_eq!(Face::of(&pod, node, Some(&Local::default())).address, own, "its manifest gives it one");
+        assert_eq!(Timing::of(&Probe::default()), kubelets);
+        assert_eq!(Timing::of(&Probe { period_seconds: -1, ..Probe::default() }), kubelets);
+        assert_eq!(Timing::of(&Probe { period_seconds: 2, ..Probe::default() }).period, seconds(2));
     }
 
     #[tokio::test]
     async fn an_ended_watch_has_no_late_word() {
-        let (pod, book) = (Pod::default(), Arc::new(Book::default()));
-        let runner = Arc::new(Runner::new(crate::workload::systemd::Bus::Off));
-        let tools = Tools { book: book.clone(), runner };
-        let face = Face::of(&pod, IpAddr::from([10, 0, 0, 1]), None);
-        let watched = Watched::start(&pod, face, (None, Duration::ZERO, None), &tools);
+        let (watched, book) = watch(&Pod::default(), None);
         let word = watched.word.clone();
         assert_eq!(book.take(9).len(), 1);
         drop(watched);

@@ -1,8 +1,10 @@
 //! A container with labels, as a workload. Pure: what podman's and docker's API says of it, and what follows from that.
 
+use crate::workload::bindings::{self, Location};
 use crate::workload::desired::{State, Workload};
-use crate::workload::form::{Port, Short};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::workload::form::{Form, Short};
+use crate::workload::local;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 /// Labels of ours begin so.
@@ -37,26 +39,21 @@ pub struct Container {
     pub stop_seconds: i64,
     /// Ports that are published on the host.
     pub published: Vec<Published>,
+    /// The container's addresses that published ports lead to, at most one per family.
+    pub addresses: Vec<IpAddr>,
 }
 
 /// A published port.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     /// Within the container.
     pub inside: u16,
-    /// `tcp`, `udp` or `sctp`.
+    /// `TCP`, `UDP` or `SCTP`.
     pub protocol: String,
     /// On the host.
     pub outside: u16,
-    /// Address of the host; empty = all.
-    pub address: String,
-}
-
-impl Published {
-    /// Others than this host can't reach it.
-    fn is_loopback(&self) -> bool {
-        self.address.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
-    }
+    /// Address of the host; `0.0.0.0` and `::` mean every address of that family.
+    pub address: IpAddr,
 }
 
 /// One of these labels makes a container a workload.
@@ -69,7 +66,7 @@ pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
 ///
 /// # Errors
 /// What is wrong with them, in one line.
-pub fn workload(container: &Container) -> Result<Workload, String> {
+pub fn workload(container: &Container, origin: String) -> Result<Workload, String> {
     let mut short = Short::named(String::new());
     for (label, value) in &container.labels {
         let Some(key) = label.strip_prefix(PREFIX) else {
@@ -84,18 +81,35 @@ pub fn workload(container: &Container) -> Result<Workload, String> {
     if short.name.is_empty() {
         return Err(format!("label {NAME} is missing"));
     }
-    // A port by its number within the container, and the name that its label gives it.
-    let named = std::mem::take(&mut short.ports);
-    short.ports = if container.host_network || short.address.is_some() { named } else { ports(container, named)? };
+    let mut family = None;
+    match short.address {
+        _ if container.host_network => {}
+        Some(address) => {
+            short.ports = bindings::register_at(&container.published, &short.ports, address).unwrap_or(short.ports);
+        }
+        None => {
+            let (location, ports) = bindings::register(&container.published, &short.ports)?;
+            short.ports = ports;
+            match location {
+                Location::Node(only) => family = only,
+                Location::Address(address) => short.address = Some(address),
+            }
+        }
+    }
     container.image.clone_into(&mut short.image);
     short.termination_grace_period_seconds.get_or_insert(container.stop_seconds);
-    let form = short.form()?;
+    let form = Form { family, ..short.form()? };
     // An image has labels, too, and nobody who starts one means to run its commands on the host.
-    let probes = form.pod.spec.iter().flat_map(|spec| &spec.containers).filter_map(|one| one.readiness_probe.as_ref());
-    if probes.into_iter().any(|probe| probe.exec.is_some()) {
+    if !local::commands(&form.pod).is_empty() {
         return Err(format!("label {PREFIX}probe: exec is for files and units; give the container a health check"));
     }
-    Ok(Workload { origin: container.name.clone(), form, state: state(container), run: run(container) })
+    Ok(Workload { origin, form, state: state(container), run: run(container) })
+}
+
+/// Returns whether a container with this status has a process, and therefore its addresses and ports.
+#[must_use]
+pub fn has_process(status: &str) -> bool {
+    matches!(status, "running" | "healthy" | "unhealthy" | "starting" | "paused" | "stopping")
 }
 
 /// What a container does.
@@ -121,48 +135,6 @@ fn run(container: &Container) -> String {
     format!("{id}@{}", container.started)
 }
 
-fn ports(container: &Container, named: Vec<Port>) -> Result<Vec<Port>, String> {
-    let reached: BTreeSet<(u16, String, u16)> = container
-        .published
-        .iter()
-        .filter(|port| !port.is_loopback() && port.outside != 0)
-        .map(|port| (port.inside, port.protocol.to_ascii_uppercase(), port.outside))
-        .collect();
-    let protocol = |port: &Port| if port.protocol.is_empty() { "TCP".to_owned() } else { port.protocol.clone() };
-    if named.is_empty() {
-        let all = reached.into_iter().map(|(port, protocol, published)| Port {
-            port,
-            protocol,
-            published,
-            ..Port::default()
-        });
-        return once(all.collect());
-    }
-    let find = |port: Port| {
-        let found = reached.iter().find(|(inside, spoken, _)| *inside == port.port && *spoken == protocol(&port));
-        let found = found.map(|(.., outside)| Port { published: *outside, ..port.clone() });
-        found.ok_or_else(|| {
-            format!(
-                "label {PREFIX}port: {} is not published on an address of the host: -p 8080:{0}, or --network host",
-                port.port
-            )
-        })
-    };
-    named.into_iter().map(find).collect()
-}
-
-/// A port that is published twice is reached by the first one.
-fn once(ports: Vec<Port>) -> Result<Vec<Port>, String> {
-    let mut seen = BTreeSet::new();
-    let ports: Vec<Port> = ports.into_iter().filter(|port| seen.insert((port.port, port.protocol.clone()))).collect();
-    if ports.is_empty() {
-        return Err(format!(
-            "it publishes no port on an address of the host: -p 8080:80, or --network host and the label {PREFIX}port"
-        ));
-    }
-    Ok(ports)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,7 +147,7 @@ mod tests {
     }
 
     fn published(inside: u16, outside: u16, address: &str) -> Published {
-        Published { inside, outside, address: address.into(), protocol: "tcp".into() }
+        Published { inside, outside, address: address.parse().unwrap(), protocol: "TCP".into() }
     }
 
     fn web() -> Container {
@@ -197,7 +169,7 @@ mod tests {
     }
 
     fn spec(container: &Container) -> Result<PodSpec, String> {
-        let workload = workload(container)?;
+        let workload = workload(container, container.name.clone())?;
         let at = Place { node: "n1", source: Source::Podman, origin: &workload.origin, run: &workload.run };
         Ok(place(&workload.form, at)?.spec.unwrap())
     }
@@ -237,6 +209,19 @@ mod tests {
     }
 
     #[test]
+    fn a_port_published_on_one_address_is_registered_there() {
+        for address in ["10.0.0.5", "fd00::5"] {
+            let container = Container { published: vec![published(80, 8080, address)], ..web() };
+            let form = workload(&container, "web-1".into()).unwrap().form;
+            let pod = place(&form, Place { node: "n1", source: Source::Docker, origin: "web-1", run: "" }).unwrap();
+            let spec = pod.spec.unwrap();
+            let port = &spec.containers[0].ports[0];
+            assert_eq!((pod.status.unwrap().pod_ip.as_str(), spec.host_network), (address, false));
+            assert_eq!((port.host_ip.as_str(), port.host_port, port.container_port), (address, 8080, 80));
+        }
+    }
+
+    #[test]
     fn states_follow_the_container_and_its_own_check() {
         let state = |status: &str, health: &str, is_stopping| {
             super::state(&Container { status: status.into(), health: health.into(), is_stopping, ..web() })
@@ -253,6 +238,6 @@ mod tests {
             assert!(matches!(state(status, health, false), State::Running(Some(_))), "{status} {health}");
         }
         let again = Container { started: "2026-01-02T00:00:00Z".into(), ..web() };
-        assert_ne!(workload(&again).unwrap().run, workload(&web()).unwrap().run);
+        assert_ne!(run(&again), run(&web()));
     }
 }

@@ -1,18 +1,25 @@
-//! Workloads in containers, over podman's or docker's API socket: those with our labels. Read at every event and every so
-//! often; the list alone, more often, for podman tells of no stop that begins.
+//! Containers, over podman's or docker's API socket: the workloads among them and the published ports of all. Read at every
+//! event and every so often; the list alone, more often, for podman tells of no stop that begins.
 //!
-//! Two requests of the API are all that is needed, so they are made here: its generated clients take only the states that
+//! A few requests of the API are all that is needed, so they are made here: its generated clients take only the states that
 //! docker knows, and podman has more of them (`stopping`).
 
-use crate::workload::Reading;
-use crate::workload::container::{self, Container, Published};
+mod responses;
+
+pub use crate::workload::sockets::Sockets;
+
+use crate::plan::published::PublishedPort;
+use crate::workload::container::{self, Container};
 use crate::workload::desired::{Found, State};
+use crate::workload::sockets::Socket;
+use crate::workload::{Reading, bindings};
 use bytes::Bytes;
 use fairlead_proto::model::workload::Source;
 use http::{Request, Response, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use responses::{EngineInfo, Listed, signal};
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,55 +44,11 @@ const ANSWER: usize = 16 << 20;
 const EVENT: usize = 256 << 10;
 /// Containers that are looked at.
 const CONTAINERS: usize = 1_000;
+/// Limit on the published ports of one socket that the data plane gets.
+const MAX_PUBLISHED: usize = 16_384;
+const KILL: i64 = 9;
 /// What a container that was told to stop gets beyond its own time before it counts as running again.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-
-/// Where containers are asked for.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Sockets {
-    /// Nowhere.
-    Off,
-    /// At the usual sockets that are there.
-    #[default]
-    Auto,
-    /// At these.
-    At(Vec<PathBuf>),
-}
-
-/// The usual sockets.
-const USUAL: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
-
-impl Sockets {
-    /// Each socket once, with the engine that is behind it: a name that says docker is docker's, unless it is a link to
-    /// podman's.
-    ///
-    /// # Errors
-    /// Two sockets of one engine: their containers couldn't be told apart.
-    pub fn engines(&self) -> Result<BTreeMap<Source, PathBuf>, String> {
-        let paths = match self {
-            Self::Off => Vec::new(),
-            Self::Auto => USUAL.map(PathBuf::from).to_vec(),
-            Self::At(paths) => paths.clone(),
-        };
-        let mut engines: BTreeMap<Source, PathBuf> = BTreeMap::new();
-        for path in paths {
-            let real = path.canonicalize().unwrap_or_else(|_| path.clone());
-            let is_docker = real.file_name().is_some_and(|name| name.to_string_lossy().contains("docker"));
-            let engine = if is_docker { Source::Docker } else { Source::Podman };
-            match engines.get(&engine) {
-                Some(other) if *other != real => {
-                    return Err(format!(
-                        "{} and {} are both of {engine}: one socket of podman and one of docker can be looked at",
-                        other.display(),
-                        path.display()
-                    ));
-                }
-                _ => drop(engines.insert(engine, real)),
-            }
-        }
-        Ok(engines)
-    }
-}
 
 /// Why the API can't be read.
 #[derive(Debug, thiserror::Error)]
@@ -145,91 +108,23 @@ impl Api {
         serde_json::from_slice(&body).map_err(|error| Unread::Answer(self.name(), error.to_string()))
     }
 
-    /// Every container with our labels. `known`: what needn't be asked for again, as long as the list says the same. One
-    /// that is gone between two requests is in none of them.
-    async fn containers(&self, known: &BTreeMap<String, Container>) -> Result<Vec<Container>, Unread> {
-        let listed: Vec<Listed> = serde_json::from_value(self.json("/containers/json?all=1").await?)
+    /// Like [`Self::json`], but returns null if the request is refused, as a filtering proxy may do.
+    async fn optional_json(&self, path: &str) -> Result<Value, Unread> {
+        match self.json(path).await {
+            Err(Unread::Status(_, 400..500, _)) => Ok(Value::Null),
+            other => other,
+        }
+    }
+
+    /// Lists the workloads, and after them the other containers that publish a port.
+    async fn list(&self) -> Result<Vec<Listed>, Unread> {
+        let mut listed: Vec<Listed> = serde_json::from_value(self.json("/containers/json?all=1").await?)
             .map_err(|error| Unread::Answer(self.name(), error.to_string()))?;
-        let mut containers = Vec::new();
-        let ours = |one: &Listed| one.labels.as_ref().is_some_and(container::is_workload);
-        for one in listed.into_iter().filter(ours).take(CONTAINERS) {
-            if let Some(same) = known.get(&one.id).filter(|known| known.status == one.state) {
-                containers.push(same.clone());
-                continue;
-            }
-            match self.json(&format!("/containers/{}/json", encoded(&one.id))).await {
-                Ok(said) => containers.push(of(one, &said)),
-                Err(Unread::Status(_, 404, _)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(containers)
+        listed.retain(|one| one.is_workload() || one.is_publishing());
+        listed.sort_by_key(|one| !one.is_workload());
+        listed.truncate(CONTAINERS);
+        Ok(listed)
     }
-}
-
-/// What the list says of a container.
-#[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Listed {
-    id: String,
-    names: Option<Vec<String>>,
-    image: String,
-    /// null where there is none.
-    labels: Option<BTreeMap<String, String>>,
-    state: String,
-}
-
-fn of(listed: Listed, said: &Value) -> Container {
-    let text = |pointer: &str| said.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let name = listed.names.unwrap_or_default().first().map(|name| name.trim_start_matches('/').to_owned());
-    let seconds = said.pointer("/Config/StopTimeout").and_then(Value::as_i64);
-    Container {
-        id: listed.id,
-        name: name.unwrap_or_default(),
-        image: listed.image,
-        labels: listed.labels.unwrap_or_default(),
-        status: listed.state,
-        health: text("/State/Health/Status"),
-        started: text("/State/StartedAt"),
-        is_stopping: false,
-        host_network: text("/HostConfig/NetworkMode") == "host",
-        stop_signal: signal(said.pointer("/Config/StopSignal")).unwrap_or(TERM),
-        stop_seconds: seconds.filter(|seconds| (0..=3_600).contains(seconds)).unwrap_or(10),
-        published: published(said.pointer("/NetworkSettings/Ports")),
-    }
-}
-
-/// `{"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}]}`; null where nothing is published.
-fn published(ports: Option<&Value>) -> Vec<Published> {
-    let mut published = Vec::new();
-    for (port, bindings) in ports.and_then(Value::as_object).into_iter().flatten() {
-        let (inside, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-        for binding in bindings.as_array().into_iter().flatten() {
-            let text = |name: &str| binding[name].as_str().unwrap_or_default();
-            if let (Ok(inside), Ok(outside)) = (inside.parse(), text("HostPort").parse()) {
-                let (protocol, address) = (protocol.to_owned(), text("HostIp").to_owned());
-                published.push(Published { inside, protocol, outside, address });
-            }
-        }
-    }
-    published
-}
-
-const TERM: i64 = 15;
-const KILL: i64 = 9;
-
-/// A signal by its number or its name.
-fn signal(said: Option<&Value>) -> Option<i64> {
-    let text = match said? {
-        Value::Number(number) => return number.as_i64(),
-        Value::String(text) => text.to_ascii_uppercase(),
-        _ => return None,
-    };
-    let name = if text.starts_with("SIG") { text.clone() } else { format!("SIG{text}") };
-    let named = name.parse::<nix::sys::signal::Signal>().ok().map(|signal| i64::from(signal as i32));
-    // SIGRTMIN+3, as init systems want it; glibc's SIGRTMIN is 34.
-    let real = name.strip_prefix("SIGRTMIN+").and_then(|number| number.parse::<i64>().ok()).map(|number| 34 + number);
-    text.parse().ok().or(named).or(real)
 }
 
 /// An event of the API.
@@ -250,43 +145,111 @@ struct Actor {
 
 /// Containers, as they are read.
 struct Engine {
-    source: Source,
+    socket: Socket,
     api: Api,
-    known: BTreeMap<String, Container>,
+    info: EngineInfo,
+    /// Containers by id, each with its entry in the list.
+    known: BTreeMap<String, (Listed, Container)>,
     /// Those that were told to stop: in which run, and until when that counts.
     stopping: BTreeMap<String, (String, Instant)>,
 }
 
 impl Engine {
+    fn reading(&self, found: Result<Found, String>) -> Reading {
+        Reading { source: self.socket.source, scope: self.socket.scope.clone(), found }
+    }
+
     /// Reads the containers: all there is to them, or what the list tells.
     async fn read(&mut self, whole: bool) -> Result<Found, Unread> {
-        let now = Instant::now();
-        let nothing = BTreeMap::new();
-        let mut containers = self.api.containers(if whole { &nothing } else { &self.known }).await?;
-        for one in &mut containers {
-            one.is_stopping =
-                self.stopping.get(&one.id).is_some_and(|(run, until)| *run == one.started && *until > now);
+        let list = self.api.list().await?;
+        let is_new = |listed: &Listed| self.known.get(&listed.id).is_none_or(|(before, _)| before != listed);
+        if !self.info.is_rootless && list.iter().any(|listed| listed.is_publishing() && is_new(listed)) {
+            self.info.set_networks(&self.api.optional_json("/networks").await?);
         }
-        self.known = containers.into_iter().map(|one| (one.id.clone(), one)).collect();
-        self.stopping.retain(|id, (run, _)| self.known.get(id).is_some_and(|one| one.started == *run));
-        let alive = self.known.values().filter(|one| container::state(one) != State::Stopped);
-        let alive: BTreeSet<String> = alive.map(|one| one.name.clone()).collect();
-        let mut found = Found { alive: Some(alive), ..Found::default() };
-        for one in self.known.values() {
-            match container::workload(one) {
-                Ok(workload) => found.workloads.push(workload),
-                Err(what) => {
-                    found.problems.push((one.name.clone(), format!("{what} (its pods stay as they are)")));
-                    found.unknown.insert(one.name.clone());
-                }
+        let (now, mut known) = (Instant::now(), BTreeMap::new());
+        for listed in list {
+            if let Some(mut one) = self.container(&listed, whole).await? {
+                one.is_stopping =
+                    self.stopping.get(&one.id).is_some_and(|(run, until)| *run == one.started && *until > now);
+                known.insert(one.id.clone(), (listed, one));
             }
         }
-        Ok(found)
+        self.known = known;
+        self.stopping.retain(|id, (run, _)| self.known.get(id).is_some_and(|(_, one)| one.started == *run));
+        Ok(self.found())
+    }
+
+    /// Returns a listed container, and inspects it only if necessary. `None` means that it has been removed since.
+    async fn container(&self, listed: &Listed, whole: bool) -> Result<Option<Container>, Unread> {
+        if let Some((_, same)) =
+            self.known.get(&listed.id).filter(|(before, one)| before == listed && one.status == listed.state)
+        {
+            // Podman 4.3 shows a change of health neither in the list nor as an event.
+            let may_differ = whole || (self.info.is_podman && !same.health.is_empty() && same.status == "running");
+            if !(listed.is_workload() && may_differ) {
+                return Ok(Some(same.clone()));
+            }
+        }
+        if !listed.is_workload() && (!self.info.is_podman || self.info.is_rootless) {
+            return Ok(Some(listed.container(&Value::Null, &self.info)));
+        }
+        match self.api.json(&format!("/containers/{}/json", encoded(&listed.id))).await {
+            Ok(inspected) => Ok(Some(listed.container(&inspected, &self.info))),
+            Err(Unread::Status(_, 404, _)) => Ok(None),
+            // An unrelated container must not hide the workloads.
+            Err(Unread::Status(..)) if !listed.is_workload() => Ok(Some(listed.container(&Value::Null, &self.info))),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn workloads(&self) -> impl Iterator<Item = &Container> {
+        self.known.values().filter(|(listed, _)| listed.is_workload()).map(|(_, container)| container)
+    }
+
+    fn found(&self) -> Found {
+        let (mut found, mut alive) = (Found::default(), BTreeSet::new());
+        for one in self.workloads() {
+            let origin = self.socket.origin(&one.name);
+            match container::workload(one, origin.clone()) {
+                Ok(workload) => found.workloads.push(workload),
+                // Docker reports no ports for a container without a process, which is not a mistake in its labels.
+                Err(_) if !container::has_process(&one.status) => continue,
+                Err(what) => {
+                    found.problems.push((origin.clone(), format!("{what} (its pods stay as they are)")));
+                    found.unknown.insert(origin.clone());
+                }
+            }
+            if container::state(one) != State::Stopped {
+                alive.insert(origin);
+            }
+        }
+        found.alive = Some(alive);
+        if !self.info.is_rootless {
+            let mut published = self.published();
+            if published.len() > MAX_PUBLISHED {
+                let what =
+                    format!("more than {MAX_PUBLISHED} published ports: Services cannot reach the rest from this node");
+                found.problems.push((String::new(), what));
+                published.truncate(MAX_PUBLISHED);
+            }
+            found.published = Some(published);
+        }
+        found
+    }
+
+    /// Returns the published ports in a stable order, those of workloads first.
+    fn published(&self) -> Vec<PublishedPort> {
+        let (mut labelled, mut others) = (BTreeSet::new(), BTreeSet::new());
+        for (listed, one) in self.known.values().filter(|(_, one)| container::has_process(&one.status)) {
+            if listed.is_workload() { &mut labelled } else { &mut others }.extend(bindings::forwarded(one));
+        }
+        // The containers of a Podman pod all report the pod's ports.
+        labelled.iter().chain(others.difference(&labelled)).copied().collect()
     }
 
     /// docker tells of the signal that stops a container, and shows it as running until it has stopped.
     fn note(&mut self, event: &Event) {
-        let Some(one) = self.known.get(&event.actor.id).filter(|_| event.action == "kill") else { return };
+        let Some((_, one)) = self.known.get(&event.actor.id).filter(|_| event.action == "kill") else { return };
         let sent = event.actor.attributes.get("signal").map(|text| Value::from(text.as_str()));
         if signal(sent.as_ref()).is_some_and(|sent| sent == one.stop_signal || sent == KILL) {
             let seconds = u64::try_from(one.stop_seconds).unwrap_or_default();
@@ -306,8 +269,10 @@ fn encoded(text: &str) -> String {
 }
 
 /// Reads containers until nobody listens any more.
-pub async fn run((source, socket): (Source, PathBuf), readings: mpsc::Sender<Reading>) {
-    let mut engine = Engine { source, api: Api(socket), known: BTreeMap::new(), stopping: BTreeMap::new() };
+pub async fn run(socket: Socket, readings: mpsc::Sender<Reading>) {
+    let (source, api) = (socket.source, Api(socket.path.clone()));
+    let mut engine =
+        Engine { socket, api, info: EngineInfo::default(), known: BTreeMap::new(), stopping: BTreeMap::new() };
     let (mut wait, mut said) = (BACKOFF.0, String::new());
     loop {
         let begun = Instant::now();
@@ -323,7 +288,7 @@ pub async fn run((source, socket): (Source, PathBuf), readings: mpsc::Sender<Rea
             tracing::info!(why, %source, "containers are not looked at");
             said.clone_from(&why);
         }
-        if !is_idle && readings.send(Reading { source, found: Err(why) }).await.is_err() {
+        if !is_idle && readings.send(engine.reading(Err(why))).await.is_err() {
             return;
         }
         wait = if begun.elapsed() > EVERY { BACKOFF.0 } else { (wait * 2).min(BACKOFF.1) };
@@ -340,12 +305,16 @@ async fn session(engine: &mut Engine, readings: &mpsc::Sender<Reading>) -> Resul
         return Err(Unread::Socket(engine.api.name(), std::io::ErrorKind::NotFound.into()));
     }
     let api = engine.api.clone();
-    let filters = serde_json::json!({"type": ["container"]}).to_string();
+    let filters = serde_json::json!({"type": ["container", "network"]}).to_string();
     // An engine may answer with the first event, and not before: it is waited for beside the readings.
     let opened = async move { api.get(&format!("/events?filters={}", encoded(&filters)), Duration::MAX).await };
     let (news, mut events) = mpsc::channel(1);
     let mut listener = JoinSet::new();
     listener.spawn(listen(opened, news));
+    let info = engine.api.optional_json("/info").await?;
+    engine.info = EngineInfo::new(&info);
+    engine.info.is_podman |= info.is_null() && engine.socket.source == Source::Podman;
+    engine.known.clear();
     let mut read_at = None::<Instant>;
     loop {
         let whole = read_at.is_none_or(|at| at.elapsed() >= EVERY);
@@ -353,8 +322,8 @@ async fn session(engine: &mut Engine, readings: &mpsc::Sender<Reading>) -> Resul
             read_at = Some(Instant::now());
         }
         let found = engine.read(whole).await?;
-        let every = if engine.known.is_empty() { EVERY } else { EVERY_LIST };
-        if readings.send(Reading { source: engine.source, found: Ok(found) }).await.is_err() {
+        let every = if engine.workloads().next().is_none() { EVERY } else { EVERY_LIST };
+        if readings.send(engine.reading(Ok(found))).await.is_err() {
             return Ok(());
         }
         tokio::select! {
@@ -392,51 +361,5 @@ async fn listen(
         if rest.len() > EVENT {
             return;
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn signals_have_numbers_and_names() {
-        for (said, expected) in [
-            (Value::from(15), Some(15)),
-            (Value::from("15"), Some(15)),
-            (Value::from("SIGTERM"), Some(15)),
-            (Value::from("quit"), Some(3)),
-            (Value::from("SIGRTMIN+3"), Some(37)),
-            (Value::from(""), None),
-            (Value::Null, None),
-        ] {
-            assert_eq!(signal(Some(&said)), expected, "{said}");
-        }
-    }
-
-    #[test]
-    fn ports_are_read_as_both_engines_write_them() {
-        let said = serde_json::json!({"80/tcp": [{"HostIp": "0.0.0.0", "HostPort": "8080"}, {"HostIp": "::", "HostPort": "8080"}],
-            "53/udp": [{"HostIp": "", "HostPort": "5353"}], "81/tcp": null, "x": [{"HostPort": "1"}]});
-        let mut ports = published(Some(&said));
-        ports.sort();
-        let shown: Vec<_> = ports.iter().map(|port| (port.inside, port.outside, port.address.as_str())).collect();
-        assert_eq!(shown, [(53, 5353, ""), (80, 8080, "0.0.0.0"), (80, 8080, "::")]);
-        assert_eq!(published(None), []);
-    }
-
-    #[test]
-    fn each_engine_has_one_socket() {
-        let at = |paths: &[&str]| Sockets::At(paths.iter().map(PathBuf::from).collect()).engines();
-        assert_eq!(at(&["/x/podman.sock", "/x/docker.sock"]).unwrap().len(), 2);
-        assert_eq!(at(&["/x/podman.sock", "/x/podman.sock"]).unwrap().len(), 1);
-        assert!(at(&["/x/podman.sock", "/y/podman.sock"]).unwrap_err().contains("one socket of podman"));
-        let dir = tempfile::tempdir().unwrap();
-        let (podman, docker) = (dir.path().join("podman.sock"), dir.path().join("docker.sock"));
-        std::fs::write(&podman, "").unwrap();
-        std::os::unix::fs::symlink(&podman, &docker).unwrap();
-        let engines = Sockets::At(vec![podman.clone(), docker]).engines().unwrap();
-        assert_eq!(engines, BTreeMap::from([(Source::Podman, podman.canonicalize().unwrap())]));
-        assert!(Sockets::Off.engines().unwrap().is_empty());
     }
 }

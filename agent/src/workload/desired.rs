@@ -1,10 +1,14 @@
 //! Which pods this node should have: what all sources say, made into one answer. Pure.
 //!
 //! Laws: the answer depends on what was read, never on the order of reading; of several workloads with one name that run,
-//! that of the first source counts, of one source that with the first origin, and the others are named; what can't be
-//! read or is wrong is *unknown*, which is never the same as gone.
+//! that of the first source counts, of files or units that with the first origin, and the others are named; containers of
+//! one engine are replicas instead; what can't be read or is wrong is *unknown*, which is never the same as gone.
 
+use crate::plan::Family;
+use crate::plan::published::PublishedPort;
 use crate::workload::form::{Form, Place, place};
+use crate::workload::replicas::{self, Owners};
+use crate::workload::sockets;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
@@ -70,6 +74,10 @@ pub struct Found {
     pub alive: Option<BTreeSet<String>>,
     /// Every unit by its name; of systemd only.
     pub units: BTreeMap<String, Unit>,
+    /// Published ports of all containers, with or without labels; only for a rootful container engine.
+    pub published: Option<Vec<PublishedPort>>,
+    /// Scopes of the engine's sockets that cannot be read now. Their pods stay as they are.
+    pub unreadable_scopes: BTreeSet<String>,
 }
 
 /// What this agent has of one source.
@@ -119,12 +127,14 @@ impl Word {
     }
 
     /// It can't be read, and what it said last still counts.
-    fn is_waited_for(&self, now_ms: u64) -> bool {
+    #[must_use]
+    pub fn is_waited_for(&self, now_ms: u64) -> bool {
         self.unreadable.as_ref().is_some_and(|(since, _)| now_ms.saturating_sub(*since) < PATIENCE_MS)
     }
 
     /// What counts of it.
-    fn counts(&self, now_ms: u64) -> Option<&Found> {
+    #[must_use]
+    pub fn counts(&self, now_ms: u64) -> Option<&Found> {
         self.found.as_ref().filter(|_| !self.off && (self.unreadable.is_none() || self.is_waited_for(now_ms)))
     }
 }
@@ -149,6 +159,8 @@ pub struct Wanted {
     pub user: String,
     /// The unit that it is, or is bound to.
     pub unit: Option<String>,
+    /// As in [`Form::family`].
+    pub family: Option<Family>,
 }
 
 /// Something that somebody has to see to.
@@ -199,6 +211,7 @@ pub struct Desired {
     pub unreadable: BTreeMap<Source, String>,
     unknown: BTreeSet<(Source, String)>,
     alive: BTreeMap<Source, BTreeSet<String>>,
+    unreadable_scopes: BTreeSet<(Source, String)>,
 }
 
 impl Desired {
@@ -206,7 +219,8 @@ impl Desired {
     #[must_use]
     pub fn absent(&self, source: Source, origin: &str) -> Absent {
         let named = (source, origin.to_owned());
-        if self.unreadable.contains_key(&source) {
+        let scope = (source, sockets::scope_of(origin).to_owned());
+        if self.unreadable.contains_key(&source) || self.unreadable_scopes.contains(&scope) {
             Absent::Unknown
         } else if self.alive.get(&source).is_some_and(|alive| !alive.contains(origin)) {
             // Whatever is wrong with how it was described.
@@ -261,7 +275,8 @@ impl Desired {
         let user = workload.form.user.clone().or(bound.user).unwrap_or_default();
         let own = (source == Source::Systemd).then(|| origin.to_owned());
         let unit = workload.form.unit.clone().or(own);
-        let wanted = Wanted { pod, source, origin: origin.to_owned(), state: bound.state, run: bound.run, user, unit };
+        let (origin, family) = (origin.to_owned(), workload.form.family);
+        let wanted = Wanted { pod, source, origin, state: bound.state, run: bound.run, user, unit, family };
         self.pods.insert(name, wanted);
     }
 
@@ -295,9 +310,9 @@ fn bound(unit: &str, systemd: Option<&Word>, now_ms: u64) -> Result<Bound, Optio
     Ok(Bound { state: unit.state.clone(), run: details.run, user: Some(details.user) })
 }
 
-/// What should be on a node, of all that is known of it at a time.
+/// What should be on a node, of all that is known of it at a time. `owners` keeps the names of replicas stable.
 #[must_use]
-pub fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
+pub fn desired(words: &Words, node: &str, now_ms: u64, owners: &Owners) -> Desired {
     let mut desired = Desired::default();
     for (source, word) in words {
         if let Some((_, why)) = word.unreadable.as_ref().filter(|_| !word.off && word.is_waited_for(now_ms)) {
@@ -314,13 +329,18 @@ pub fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
             desired.alive.insert(*source, alive.clone());
         }
         desired.unknown.extend(found.unknown.iter().map(|origin| (*source, origin.clone())));
+        desired.unreadable_scopes.extend(found.unreadable_scopes.iter().map(|scope| (*source, scope.clone())));
         desired
             .problems
             .extend(found.problems.iter().map(|(origin, what)| Problem::new(*source, origin, what.as_str())));
         let mut sorted: Vec<&Workload> = found.workloads.iter().collect();
         sorted.sort_by(|one, other| one.origin.cmp(&other.origin));
-        for workload in sorted {
-            desired.add((*source, workload), (words, node, now_ms));
+        if sockets::ENGINES.contains(source) {
+            for workload in replicas::assign_names((*source, &sorted), node, owners, &desired) {
+                desired.add((*source, &workload), (words, node, now_ms));
+            }
+        } else {
+            sorted.into_iter().for_each(|workload| desired.add((*source, workload), (words, node, now_ms)));
         }
     }
     desired.problems.sort();

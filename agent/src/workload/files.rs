@@ -309,7 +309,7 @@ pub async fn run(dir: PathBuf, readings: mpsc::Sender<Reading>) {
         let why = found.as_ref().err().cloned().unwrap_or_default();
         let is_known = !why.is_empty() && why == said;
         said = why;
-        if !is_known && readings.send(Reading { source: Source::File, found }).await.is_err() {
+        if !is_known && readings.send(Reading::new(Source::File, found)).await.is_err() {
             return;
         }
         let wait = again.unwrap_or(EVERY);

@@ -1,6 +1,7 @@
 //! What a workload looks like where it is written down: a Pod or the short form in a file, pairs of words in a unit's
 //! section or a container's labels. All of them become a Pod's manifest, which Kubernetes' schema and rules judge.
 
+use crate::plan::Family;
 use fairlead_proto::convert;
 use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
@@ -35,6 +36,8 @@ pub struct Form {
     pub user: Option<String>,
     /// It was written in the short form, by whose names its problems are told.
     pub short: bool,
+    /// The only address family in which its ports are published on the node, if they are not published in both.
+    pub family: Option<Family>,
 }
 
 /// The short form.
@@ -62,6 +65,8 @@ pub struct Short {
     pub user: Option<String>,
     /// Kubernetes' readiness probe.
     readiness_probe: Option<Value>,
+    /// Kubernetes' startup probe.
+    startup_probe: Option<Value>,
     /// How long connections go on when it is taken out or stops.
     pub termination_grace_period_seconds: Option<i64>,
     /// Image, for containers.
@@ -83,6 +88,9 @@ pub struct Port {
     /// Where a container's port is published on the node; 0 = it listens there itself.
     #[serde(skip)]
     pub published: u16,
+    /// The host address that it is published on, if the pod is registered at that address.
+    #[serde(skip)]
+    pub host_ip: Option<IpAddr>,
     /// TCP, UDP or SCTP; empty means TCP.
     pub protocol: String,
 }
@@ -124,7 +132,7 @@ impl Short {
             self.merge_probe(probe);
         }
         let pod = decode(&self.manifest()).map_err(|problems| in_short_words(&problems))?;
-        Ok(Form { pod, unit: self.systemd.map(unit_name), user: self.user, short: true })
+        Ok(Form { pod, unit: self.systemd.map(unit_name), user: self.user, short: true, family: None })
     }
 
     fn manifest(&self) -> Value {
@@ -133,6 +141,9 @@ impl Short {
             map.insert("containerPort".into(), port.port.into());
             if port.published != 0 {
                 map.insert("hostPort".into(), port.published.into());
+            }
+            if let Some(address) = port.host_ip {
+                map.insert("hostIP".into(), address.to_string().into());
             }
             for (key, value) in [("name", &port.name), ("protocol", &port.protocol)] {
                 if !value.is_empty() {
@@ -146,6 +157,9 @@ impl Short {
         let mut container = json!({"name": CONTAINER, "image": image, "ports": ports});
         if let Some(probe) = &self.readiness_probe {
             container["readinessProbe"] = probe.clone();
+        }
+        if let Some(probe) = &self.startup_probe {
+            container["startupProbe"] = probe.clone();
         }
         let labels = if self.labels.is_empty() { json!({"app": self.name}) } else { json!(self.labels) };
         let (name, namespace, annotations) = (&self.name, &self.namespace, &self.annotations);
@@ -355,6 +369,7 @@ pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     let Some(object::Kind::Pod(pod)) = object.kind else {
         return Err("no pod".to_owned());
     };
+    problems.extend(convert::probe::validate_startup_probes(&pod));
     let refused = workload::refusal(&pod, at.node);
     if !problems.is_empty() {
         return Err(if form.short { in_short_words(&problems) } else { joined(&problems) });
@@ -362,7 +377,9 @@ pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     refused.map_or(Ok(pod), Err)
 }
 
-fn digest(bytes: &[u8]) -> String {
+/// Returns 32 hexadecimal digits that identify `bytes`.
+#[must_use]
+pub fn digest(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)[..16])
 }
 
@@ -380,12 +397,12 @@ fn port(word: &str) -> Option<Port> {
     let (name, rest) = word.split_once('=').unwrap_or(("", word));
     let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
     let port = number.parse().ok().filter(|number| *number != 0)?;
-    Some(Port { name: name.to_owned(), port, published: 0, protocol: protocol.to_ascii_uppercase() })
+    Some(Port { name: name.to_owned(), port, protocol: protocol.to_ascii_uppercase(), ..Port::default() })
 }
 
-/// `http:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…`. Without a port it is the first one.
+/// `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…`. Without a port it is the first one.
 fn probe(word: &str, first: Option<u16>) -> Result<Value, String> {
-    const FORMS: &str = "http:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
+    const FORMS: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
     let (how, rest) = word.split_once(':').unwrap_or((word, ""));
     let port = |text: &str| match text.parse::<u16>() {
         _ if text.is_empty() => first.map(Value::from).ok_or_else(|| format!("Probe={word}: there is no Port")),
@@ -393,9 +410,10 @@ fn probe(word: &str, first: Option<u16>) -> Result<Value, String> {
         Err(_) => Ok(text.into()),
     };
     match how {
-        "http" => {
+        "http" | "https" => {
             let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            Ok(json!({"httpGet": {"port": port(number)?, "path": if path.is_empty() { "/" } else { path }}}))
+            let path = if path.is_empty() { "/" } else { path };
+            Ok(json!({"httpGet": {"scheme": how.to_ascii_uppercase(), "port": port(number)?, "path": path}}))
         }
         "tcp" => Ok(json!({"tcpSocket": {"port": port(rest)?}})),
         "grpc" => {

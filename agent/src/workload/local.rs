@@ -3,10 +3,13 @@
 //!
 //! INVARIANT: a command is run for what was found on this host, never for what a pod of the cluster says.
 
+use crate::plan::Family;
 use crate::workload::desired::{Desired, State, Wanted};
-use fairlead_proto::v1::Container;
+use fairlead_proto::convert::probe::startup_probes;
+use fairlead_proto::model::workload::Source;
+use fairlead_proto::v1::{Container, Pod, Probe};
 use fairlead_proto::view::NamespacedName;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Of one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,21 +20,29 @@ pub struct Local {
     pub run: String,
     /// The unit that it stands for, or is bound to.
     pub unit: Option<String>,
-    /// Commands that its containers' exec probes run, by the container's name.
-    pub commands: BTreeMap<String, Vec<String>>,
+    /// Commands that its containers' exec probes run, each with the container's name.
+    pub commands: BTreeSet<(String, Vec<String>)>,
     /// Who runs them; empty = nobody.
     pub user: String,
     /// It has no address of its own: the pod's is the node's, and moves with it.
     pub at_node: bool,
+    /// The only family of the node's addresses at which it is reached, if not both.
+    pub family: Option<Family>,
+    /// A container engine publishes its ports in both families.
+    pub dual_stack_host_ports: bool,
+}
+
+/// Returns the commands of a pod's startup and readiness probes, each with its container's name.
+#[must_use]
+pub fn commands(pod: &Pod) -> BTreeSet<(String, Vec<String>)> {
+    let command = |container: &Container, probe: &Probe| Some((container.name.clone(), probe.exec.clone()?.command));
+    let containers = pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(&spec.init_containers));
+    let readiness = containers.filter_map(|container| command(container, container.readiness_probe.as_ref()?));
+    readiness.chain(startup_probes(pod).iter().filter_map(|one| command(one.container, &one.probe))).collect()
 }
 
 impl Local {
     fn of(wanted: &Wanted) -> Self {
-        let containers = wanted.pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(&spec.init_containers));
-        let command = |one: &Container| {
-            let exec = one.readiness_probe.as_ref()?.exec.as_ref()?;
-            Some((one.name.clone(), exec.command.clone()))
-        };
         let held = match &wanted.state {
             State::Running(held) => held.clone(),
             State::Stopping => None,
@@ -41,9 +52,11 @@ impl Local {
             held,
             run: wanted.run.clone(),
             unit: wanted.unit.clone(),
-            commands: containers.filter_map(command).collect(),
+            commands: commands(&wanted.pod),
             user: wanted.user.clone(),
             at_node: wanted.pod.status.as_ref().is_none_or(|status| status.pod_ip.is_empty()),
+            family: wanted.family,
+            dual_stack_host_ports: wanted.family.is_none() && matches!(wanted.source, Source::Podman | Source::Docker),
         }
     }
 
@@ -67,6 +80,13 @@ pub fn locals(desired: &Desired) -> Locals {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commands_come_from_startup_and_readiness_probes() {
+        let text = "{name: db, startupProbe: {exec: {command: [/a]}}, readinessProbe: {exec: {command: [/b]}}}";
+        let found = commands(&crate::workload::form::read(text).unwrap()[0].pod);
+        assert_eq!(found.into_iter().map(|(_, command)| command.concat()).collect::<Vec<_>>(), ["/a", "/b"]);
+    }
 
     #[test]
     fn a_run_is_not_ready_because_the_one_before_was() {

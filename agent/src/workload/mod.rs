@@ -4,6 +4,7 @@
 //! `reconcile` compares that with the node's pods, `write` writes the difference. INVARIANT: nothing hangs on an event:
 //! events only bring the next reading forward, so whatever happened while this agent was dead is found when it is back.
 
+mod bindings;
 pub mod container;
 pub mod containers;
 pub mod desired;
@@ -12,21 +13,25 @@ pub mod form;
 pub mod hold;
 pub mod local;
 pub mod reconcile;
+pub mod replicas;
 pub mod report;
 pub mod section;
+pub mod sockets;
 pub mod systemd;
 pub mod units;
 mod write;
 
+use crate::plan::published::PublishedPort;
 use crate::shared::Shared;
-use containers::Sockets;
 use desired::{Desired, Found, PATIENCE_MS, Word, Words, desired};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use local::Locals;
 use reconcile::reconcile;
+use replicas::Owners;
 use report::Report;
+use sockets::{Engines, Sockets};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -66,8 +71,17 @@ pub struct Settings {
 pub struct Reading {
     /// Which one.
     pub source: Source,
+    /// Which socket of a container engine, as in [`sockets::Socket::scope`]; empty for other sources.
+    pub scope: String,
     /// What is there, or why that can't be told.
     pub found: Result<Found, String>,
+}
+
+impl Reading {
+    /// A reading of a source that has no scopes.
+    fn new(source: Source, found: Result<Found, String>) -> Self {
+        Self { source, scope: String::new(), found }
+    }
 }
 
 /// What the other tasks of the agent are told, and tell.
@@ -82,17 +96,22 @@ pub struct Links {
     pub locals: watch::Sender<Option<Arc<Locals>>>,
     /// What the servers are to know.
     pub report: Arc<Report>,
+    /// Ports that each container engine publishes, for the data plane. An entry from the previous run stays until its
+    /// engine is read, turned off or unreadable for too long.
+    pub published: watch::Sender<BTreeMap<Source, Vec<PublishedPort>>>,
 }
 
 /// The task.
 pub struct Workloads {
     settings: Settings,
-    engines: BTreeMap<Source, PathBuf>,
+    engines: Engines,
     links: Links,
     /// Units that files name.
     named: watch::Sender<BTreeSet<String>>,
     words: Words,
     desired: Desired,
+    /// The owners that `desired` was made with; `None` if there was no view.
+    owners: Option<Owners>,
     /// Something was read, or stopped counting, since `desired` was made.
     stale: bool,
     /// When a source that can't be read stops counting, so that `desired` must be made anew.
@@ -107,7 +126,7 @@ impl Workloads {
     /// Makes the task.
     ///
     /// # Errors
-    /// Sockets that can't be looked at together.
+    /// There are too many container sockets.
     pub fn new(settings: Settings, links: Links) -> Result<Self, String> {
         let asked = settings.dir.is_some();
         let mut words: Words = Source::ALL.map(|source| (source, Word::off())).into();
@@ -115,10 +134,7 @@ impl Workloads {
         if settings.systemd != Bus::Off {
             words.insert(Source::Systemd, Word::unread(0, settings.systemd != Bus::Auto));
         }
-        let engines = settings.containers.engines()?;
-        for source in engines.keys() {
-            words.insert(*source, Word::unread(0, matches!(settings.containers, Sockets::At(_))));
-        }
+        let engines = Engines::new(&settings.containers)?;
         Ok(Self {
             engines,
             settings,
@@ -126,6 +142,7 @@ impl Workloads {
             named: watch::Sender::new(BTreeSet::new()),
             words,
             desired: Desired::default(),
+            owners: None,
             stale: true,
             due_ms: None,
             writes: Writes::default(),
@@ -143,8 +160,8 @@ impl Workloads {
         if self.settings.systemd != Bus::Off {
             sources.spawn(units::run(self.settings.systemd.clone(), self.named.subscribe(), readings.clone()));
         }
-        for engine in self.engines.clone() {
-            sources.spawn(containers::run(engine, readings.clone()));
+        for socket in self.engines.sockets() {
+            sources.spawn(containers::run(socket.clone(), readings.clone()));
         }
         drop(readings);
         let mut view = self.links.shared.subscribe_own();
@@ -175,7 +192,8 @@ impl Workloads {
 
     fn take(&mut self, reading: Reading) {
         let now = self.now_ms();
-        let word = self.words.entry(reading.source).or_default();
+        let socket = self.engines.word_mut(reading.source, &reading.scope);
+        let word = socket.unwrap_or_else(|| self.words.entry(reading.source).or_default());
         let before = word.clone();
         word.take(reading.found, now);
         self.stale |= *word != before;
@@ -191,18 +209,32 @@ impl Workloads {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Recomputes `desired` if its inputs changed. `have` is this node's pods, if there is a view.
+    fn update_desired(&mut self, have: Option<&BTreeMap<NamespacedName, Pod>>) {
+        let now = self.now_ms();
+        // Names that were chosen without a view are not binding.
+        let none = Desired::default();
+        let chosen = if self.owners.is_some() { &self.desired } else { &none };
+        let owners = have.map(|have| Owners::new(have, &self.links.node, chosen));
+        if !self.stale && owners == self.owners && self.due_ms.is_none_or(|due| due > now) {
+            return;
+        }
+        self.links.published.send_if_modified(|published| self.engines.update_published(published, now));
+        self.words.extend(sockets::ENGINES.map(|source| (source, self.engines.merged(source, now))));
+        self.desired = desired(&self.words, &self.links.node, now, owners.as_ref().unwrap_or(&Owners::default()));
+        let words = || self.words.values().chain(self.engines.words());
+        if !words().any(Word::is_awaited) {
+            self.links.locals.send_replace(Some(Arc::new(local::locals(&self.desired))));
+        }
+        self.due_ms = end_of_patience(words(), now);
+        self.owners = owners;
+        self.stale = false;
+    }
+
     /// Compares, writes and tells; how long to wait for the next time.
     async fn compare(&mut self) -> Duration {
-        let now = self.now_ms();
-        if self.stale || self.due_ms.is_some_and(|due| due <= now) {
-            self.desired = desired(&self.words, &self.links.node, now);
-            if !self.words.values().any(Word::is_awaited) {
-                self.links.locals.send_replace(Some(Arc::new(local::locals(&self.desired))));
-            }
-            self.due_ms = end_of_patience(&self.words, now);
-            self.stale = false;
-        }
         let (revision, have) = self.links.shared.look(|view| (view.revision, view.pods.clone()));
+        self.update_desired((revision > 0).then_some(&have));
         self.forget_marks(&have);
         let plan = reconcile(&self.desired, &have, (&self.links.node, &self.marked));
         // Without a view, nobody knows what is there.
@@ -246,7 +278,7 @@ impl Workloads {
 }
 
 /// When the next source that can't be read stops counting.
-fn end_of_patience(words: &Words, now_ms: u64) -> Option<u64> {
-    let ends = words.values().filter_map(|word| word.unreadable.as_ref()).map(|(since, _)| since + PATIENCE_MS);
+fn end_of_patience<'a>(words: impl Iterator<Item = &'a Word>, now_ms: u64) -> Option<u64> {
+    let ends = words.filter_map(|word| word.unreadable.as_ref()).map(|(since, _)| since + PATIENCE_MS);
     ends.filter(|end| *end > now_ms).min()
 }

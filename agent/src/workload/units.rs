@@ -267,7 +267,7 @@ pub async fn run(bus: Bus, named: watch::Receiver<BTreeSet<String>>, readings: m
             tracing::info!(why, "units are not looked at");
             said.clone_from(&why);
         }
-        if readings.send(Reading { source: Source::Systemd, found: Err(why) }).await.is_err() {
+        if readings.send(Reading::new(Source::Systemd, Err(why))).await.is_err() {
             return;
         }
         wait = if lasted { BACKOFF.0 } else { (wait * 2).min(BACKOFF.1) };
@@ -298,7 +298,7 @@ async fn session(
             units.read().await?;
         }
         *lasted = true;
-        if readings.send(Reading { source: Source::Systemd, found: Ok(units.found()) }).await.is_err() {
+        if readings.send(Reading::new(Source::Systemd, Ok(units.found()))).await.is_err() {
             return Ok(());
         }
         whole = tokio::select! {
@@ -314,7 +314,7 @@ async fn session(
         };
         if whole {
             // What is known doesn't wait for what is to be read.
-            if readings.send(Reading { source: Source::Systemd, found: Ok(units.found()) }).await.is_err() {
+            if readings.send(Reading::new(Source::Systemd, Ok(units.found()))).await.is_err() {
                 return Ok(());
             }
             tokio::time::sleep(TOGETHER).await;

@@ -9,6 +9,7 @@ use axum::routing::get;
 use fairlead_agent::workload::Reading;
 use fairlead_agent::workload::containers::run;
 use fairlead_agent::workload::desired::{Found, State, Workload};
+use fairlead_agent::workload::sockets::Socket;
 use fairlead_proto::model::workload::Source;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
@@ -29,6 +30,8 @@ struct Inner {
     containers: Mutex<Vec<(Value, Value)>>,
     /// Every request fails.
     broken: Mutex<bool>,
+    /// The response of `/info`.
+    info: Value,
     events: broadcast::Sender<String>,
 }
 
@@ -57,8 +60,8 @@ async fn events(Shared(engine): Shared<Engine>) -> Response {
     Body::from_stream(lines.map(|line| Ok::<_, std::convert::Infallible>(line + "\n"))).into_response()
 }
 
-fn engine() -> Engine {
-    Arc::new(Inner { containers: Mutex::default(), broken: Mutex::default(), events: broadcast::channel(16).0 })
+fn engine(info: Value) -> Engine {
+    Arc::new(Inner { containers: Mutex::default(), broken: Mutex::default(), info, events: broadcast::channel(16).0 })
 }
 
 /// Serves at a socket until the set is dropped.
@@ -66,6 +69,7 @@ fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
     let router = Router::new()
         .route("/containers/json", get(list))
         .route("/containers/{id}/json", get(inspect))
+        .route("/info", get(|Shared(engine): Shared<Engine>| async move { engine.info.to_string() }))
         .route("/events", get(events))
         .with_state(engine.clone());
     let listener = UnixListener::bind(socket).unwrap();
@@ -122,7 +126,7 @@ impl Readings {
 async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("docker.sock");
-    let engine = engine();
+    let engine = engine(json!({"ServerVersion": "20.10.24"}));
     let labels = json!({"fairlead.io/name": "web", "fairlead.io/labels.app": "shop", "other": "x"});
     let set = |all: &[(Value, Value)]| *engine.containers.lock().unwrap() = all.to_vec();
     let tell = |action: &str, signal: &str| {
@@ -131,7 +135,8 @@ async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
         let _ = engine.events.send(event.to_string());
     };
     let (sender, receiver) = mpsc::channel(16);
-    let running = tokio::spawn(run((Source::Docker, socket.clone()), sender));
+    let running =
+        tokio::spawn(run(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
     let mut readings = Readings(receiver);
     assert!(readings.until("no socket", Result::err).await.contains("docker.sock"));
     let served = serve(&engine, &socket);
@@ -191,4 +196,74 @@ async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
     );
     drop(readings);
     tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap();
+}
+
+/// A container as Podman 4.3 shows it after `-p 9000-9001:7000-7001`: the list has only the first port of the range.
+fn podman_container(number: u8, labels: &Value, state: &str, health: &str) -> (Value, Value) {
+    let (mut listed, mut inspected) = container(&format!("c{number}"), labels, state, "t1");
+    let first = 9000 + u16::from(number) * 10;
+    listed["Ports"] = json!([{"PrivatePort": 7000, "PublicPort": first, "Type": "tcp"}]);
+    listed["NetworkSettings"] =
+        json!({"Networks": {"podman": {"IPAddress": format!("10.88.0.{number}"), "Gateway": "10.88.0.1"}}});
+    let binding = |port: u16| json!([{"HostIp": "", "HostPort": port.to_string()}]);
+    inspected["NetworkSettings"]["Ports"] = json!({"7000/tcp": binding(first), "7001/tcp": binding(first + 1)});
+    inspected["State"]["Health"]["Status"] = health.into();
+    (listed, inspected)
+}
+
+/// Serves an engine and reads it until the set is dropped.
+fn read(engine: &Engine, dir: &tempfile::TempDir) -> (Readings, JoinSet<()>) {
+    let path = dir.path().join("api");
+    let (mut tasks, (sender, receiver)) = (serve(engine, &path), mpsc::channel(16));
+    tasks.spawn(run(Socket { source: Source::Podman, path, scope: String::new() }, sender));
+    (Readings(receiver), tasks)
+}
+
+#[tokio::test]
+async fn published_ports_are_those_of_all_containers_with_a_process_unless_the_engine_is_rootless() {
+    for is_rootless in [false, true] {
+        let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
+        let engine = engine(json!({"BuildahVersion": "1.28.2", "Rootless": is_rootless}));
+        *engine.containers.lock().unwrap() = vec![
+            podman_container(2, &Value::Null, "running", ""),
+            podman_container(3, &labels, "stopping", ""),
+            podman_container(4, &labels, "exited", ""),
+            podman_container(5, &Value::Null, "exited", ""),
+        ];
+        let (mut readings, _tasks) = read(&engine, &dir);
+        let found = readings.until("a reading", Result::ok).await;
+        assert_eq!((found.workloads.len(), found.problems.len()), (2, 0));
+        let published = found.published.map(|ports| {
+            ports.iter().map(|port| format!("{}={}", port.host_port, port.container)).collect::<Vec<_>>().join(" ")
+        });
+        let expected = "9030=10.88.0.3:7000 9031=10.88.0.3:7001 9020=10.88.0.2:7000 9021=10.88.0.2:7001";
+        assert_eq!(published.as_deref(), (!is_rootless).then_some(expected));
+    }
+}
+
+#[tokio::test]
+async fn a_change_of_health_in_podman_is_found_without_an_event() {
+    let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
+    let engine = engine(json!({"BuildahVersion": "1.28.2"}));
+    let set = |health| *engine.containers.lock().unwrap() = vec![podman_container(2, &labels, "running", health)];
+    set("healthy");
+    let (mut readings, _tasks) = read(&engine, &dir);
+    readings.state("c2", State::Running(None)).await;
+    set("unhealthy");
+    readings.state("c2", State::Running(Some("the container's own check says that it is unhealthy".into()))).await;
+}
+
+#[tokio::test]
+async fn a_docker_container_without_a_process_has_no_ports_and_is_no_problem() {
+    let (dir, engine) = (tempfile::tempdir().unwrap(), engine(json!({})));
+    let without_ports = |state: &str| {
+        let (listed, mut inspected) = container(state, &json!({"fairlead.io/name": "web"}), state, "t1");
+        inspected["NetworkSettings"]["Ports"] = json!({});
+        (listed, inspected)
+    };
+    *engine.containers.lock().unwrap() = ["exited", "created", "restarting", "running"].map(without_ports).to_vec();
+    let (mut readings, _tasks) = read(&engine, &dir);
+    let found = readings.until("a reading", Result::ok).await;
+    assert_eq!(found.problems.iter().map(|(origin, _)| origin.as_str()).collect::<Vec<_>>(), ["running"]);
+    assert_eq!(found.alive, Some(["running".to_owned()].into()));
 }

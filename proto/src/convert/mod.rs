@@ -12,7 +12,7 @@ mod namespace;
 pub mod needs;
 mod node;
 mod pod;
-mod probe;
+pub mod probe;
 mod service;
 mod service_update;
 mod slice;

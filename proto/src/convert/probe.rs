@@ -1,8 +1,79 @@
-//! Readiness probes (kubelet's fields).
+//! Readiness and startup probes (kubelet's fields).
+//!
+//! A startup probe is not a field of [`Container`]: it is stored in the pod's `extra_json`, and servers do not validate it.
 
 use crate::convert::{ip, names};
 use crate::model::Invalid;
-use crate::v1::{IntOrString, Probe, int_or_string};
+use crate::v1::{Container, IntOrString, Pod, Probe, int_or_string};
+use serde_json::{Map, Value, json};
+
+const CONTAINER_LISTS: [&str; 2] = ["containers", "initContainers"];
+const STARTUP_PROBE: &str = "startupProbe";
+
+/// The startup probe of one container.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StartupProbe<'a> {
+    /// Path of the probe in the manifest.
+    pub field: String,
+    /// The container that it belongs to.
+    pub container: &'a Container,
+    /// The probe, with defaults. It has no handler if the stored value is not a probe.
+    pub probe: Probe,
+}
+
+/// Returns the startup probes of a pod's containers and init containers.
+#[must_use]
+pub fn startup_probes(pod: &Pod) -> Vec<StartupProbe<'_>> {
+    let Some(spec) = &pod.spec else { return Vec::new() };
+    let overlay: Value = serde_json::from_str(&pod.extra_json).unwrap_or_default();
+    let mut probes = Vec::new();
+    for (list, containers) in CONTAINER_LISTS.into_iter().zip([&spec.containers, &spec.init_containers]) {
+        for (index, container) in containers.iter().enumerate() {
+            let stored = &overlay["spec"][list][index][STARTUP_PROBE];
+            if !stored.is_null() {
+                let mut probe = serde_json::from_value(stored.clone()).unwrap_or_default();
+                default(&mut probe);
+                probes.push(StartupProbe { field: format!("spec.{list}[{index}].{STARTUP_PROBE}"), container, probe });
+            }
+        }
+    }
+    probes
+}
+
+/// Reduces a pod's `extra_json` to the startup probes, which is the part that the node's agent needs. The result is empty
+/// if there are none.
+#[must_use]
+pub fn startup_overlay(extra_json: &str) -> String {
+    if !extra_json.contains(STARTUP_PROBE) {
+        return String::new();
+    }
+    let overlay: Value = serde_json::from_str(extra_json).unwrap_or_default();
+    let reduce = |container: &Value| match &container[STARTUP_PROBE] {
+        Value::Null => Value::Null,
+        probe => json!({ STARTUP_PROBE: probe }),
+    };
+    let mut spec = Map::new();
+    for list in CONTAINER_LISTS {
+        let containers: Vec<Value> = overlay["spec"][list].as_array().into_iter().flatten().map(reduce).collect();
+        if containers.iter().any(|container| !container.is_null()) {
+            spec.insert(list.to_owned(), containers.into());
+        }
+    }
+    if spec.is_empty() { String::new() } else { json!({ "spec": spec }).to_string() }
+}
+
+/// Checks a pod's startup probes. This is not part of admission, which is replicated and accepts any startup probe.
+#[must_use]
+pub fn validate_startup_probes(pod: &Pod) -> Vec<Invalid> {
+    let mut problems = Vec::new();
+    for StartupProbe { field, probe, .. } in startup_probes(pod) {
+        validate(&field, &probe, &mut problems);
+        if probe.success_threshold > 1 {
+            problems.push(Invalid::invalid(format!("{field}.successThreshold"), probe.success_threshold, "must be 1"));
+        }
+    }
+    problems
+}
 
 /// kubelet's defaults.
 pub fn default(probe: &mut Probe) {
@@ -108,4 +179,34 @@ pub fn port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>
 /// An address of a pod's status.
 pub fn pod_address(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<std::net::IpAddr> {
     ip::check(field, text, problems)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::v1::object;
+
+    #[test]
+    fn the_reduced_overlay_has_the_startup_probes_and_nothing_else() {
+        let manifest = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": {
+            "containers": [
+                {"name": "a", "image": "a", "env": [{"name": "PASSWORD", "value": "secret"}]},
+                {"name": "b", "image": "b", "tty": true, "startupProbe": {"httpGet": {"port": "http"}}},
+            ],
+            "initContainers": [{"name": "c", "image": "c", "startupProbe": {"tcpSocket": {"port": 1}}}],
+        }});
+        let Some(object::Kind::Pod(pod)) = crate::manifest::decode(&manifest).unwrap().object.kind else { panic!() };
+        let probes = startup_probes(&pod);
+        assert_eq!(probes.iter().map(|one| one.container.name.as_str()).collect::<Vec<_>>(), ["b", "c"]);
+        assert_eq!(
+            (probes[0].probe.http_get.as_ref().unwrap().path.as_str(), probes[0].probe.period_seconds),
+            ("/", 10)
+        );
+        let reduced = Pod { extra_json: startup_overlay(&pod.extra_json), ..pod.clone() };
+        assert_eq!(startup_probes(&reduced), probes);
+        assert!(!reduced.extra_json.contains("secret") && !reduced.extra_json.contains("tty"));
+        for without in ["", "startupProbe", r#"{"spec":{"containers":[{"args":["startupProbe"]}]}}"#] {
+            assert_eq!(startup_overlay(without), "");
+        }
+    }
 }

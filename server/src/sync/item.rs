@@ -125,7 +125,7 @@ pub fn pod_item(pod: &Pod) -> Pod {
                 .collect(),
             ..PodStatus::default()
         }),
-        extra_json: String::new(),
+        extra_json: fairlead_proto::convert::probe::startup_overlay(&pod.extra_json),
     }
 }
 

@@ -86,6 +86,8 @@ fn what_is_wrong_is_said_with_its_place_in_one_line() {
         ("name: web\nlabels: {a b: c}\n", "labels"),
         ("name: web\nreadinessProbe: {httpGte: {}}\n", "httpGte"),
         ("name: web\nreadinessProbe: {}\n", "readinessProbe"),
+        ("name: web\nstartupProbe: {}\n", "startupProbe: Required value"),
+        ("name: web\nstartupProbe: {tcpSocket: {port: 1}, successThreshold: 2}\n", "startupProbe.successThreshold"),
         ("name: web\naddress: here\n", "address"),
         ("apiVersion: v1\nkind: Workload\nname: web\n", "apiVersion"),
         ("apiVersion: v1\nkind: Service\nmetadata: {name: web}\n", "Service is no workload"),
@@ -173,5 +175,15 @@ fn labels_change_a_part_of_the_hash_and_ports_the_other() {
     assert_ne!(base.0, hash("{name: web, ports: [80]}", "2").0, "another run is another pod");
     for other in ["{name: web, ports: [81]}", "{name: web, ports: [80], address: 10.0.0.9}"] {
         assert_ne!(base.0, hash(other, "").0, "{other}");
+    }
+}
+
+#[test]
+fn the_short_probe_names_its_scheme() {
+    for (probe, scheme, path) in [("http:/up", "HTTP", "/up"), ("https:/up", "HTTPS", "/up"), ("https", "HTTPS", "/")] {
+        let spec = pairs(&[("Name", "web"), ("Port", "8443"), ("Probe", probe)]).unwrap().spec.unwrap();
+        let get = spec.containers[0].readiness_probe.clone().unwrap().http_get.unwrap();
+        assert_eq!((get.scheme.as_str(), get.path.as_str()), (scheme, path));
+        assert_eq!(get.port.unwrap().value, Some(int_or_string::Value::Int(8443)));
     }
 }

@@ -1,13 +1,18 @@
 //! The laws, over random hosts and random states of the cluster; a model of the servers executes the ops.
 
 use super::*;
-use crate::workload::desired::{Details, Found, MOST, PATIENCE_MS, Unit, Word, Words, Workload, desired};
+use crate::workload::desired::{Details, Found, MOST, PATIENCE_MS, Unit, Word, Words, Workload};
 use crate::workload::form::{Form, Short};
+use crate::workload::replicas::Owners;
 use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, RUN, SOURCE, Source};
 use fairlead_proto::v1::{ObjectMeta, PodSpec};
 use proptest::prelude::*;
 
 const NODE: &str = "n1";
+
+fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
+    crate::workload::desired::desired(words, node, now_ms, &Owners::default())
+}
 
 /// Pods of the node, as the servers have them.
 #[derive(Clone, Debug, Default)]
@@ -290,8 +295,85 @@ fn what_ended_leaves_its_name_to_what_was_made_anew() {
     assert_eq!(is(stopped.clone(), running.clone()), ("web-2".to_owned(), 0));
     assert_eq!(is(running.clone(), stopped.clone()), ("web-1".to_owned(), 0));
     assert_eq!(is(stopped.clone(), stopped), ("web-1".to_owned(), 0));
-    assert_eq!(is(stopping, running.clone()), ("web-1".to_owned(), 0), "until it has ended");
-    assert_eq!(is(running.clone(), running), ("web-1".to_owned(), 1));
+    assert_eq!(is(stopping, running.clone()), ("web-2".to_owned(), 0), "the stopping container has no pod");
+    assert_eq!(is(running.clone(), running), ("web-1".to_owned(), 0));
+}
+
+/// Brings the servers to the pods of these containers, as an agent without memory would. Returns name and uid by origin.
+fn converge(servers: &mut Servers, containers: &[(String, State)]) -> BTreeMap<String, (String, String)> {
+    let replica =
+        |(origin, state): &(String, State)| Workload { state: state.clone(), ..workload("web", origin, "v1", 80) };
+    let mut words = of(Source::Docker, containers.iter().map(replica).collect());
+    let alive = containers.iter().filter(|(_, state)| *state != State::Stopped).map(|(origin, _)| origin.clone());
+    words.get_mut(&Source::Docker).unwrap().found.as_mut().unwrap().alive = Some(alive.collect());
+    for round in 0..2 {
+        let owners = Owners::new(&servers.pods, NODE, &Desired::default());
+        let desired = crate::workload::desired::desired(&words, NODE, 0, &owners);
+        let plan = reconcile(&desired, &servers.pods, (NODE, &servers.pods.values().map(uid).collect()));
+        assert!(desired.problems.is_empty() && (round == 0 || plan.ops.is_empty()), "{desired:?} {plan:?}");
+        servers.execute(&plan);
+    }
+    let entry = |(name, pod): (&NamespacedName, &Pod)| {
+        (Mark::of(pod, NODE).unwrap().origin.to_owned(), (name.name.to_string(), uid(pod)))
+    };
+    servers.pods.iter().map(entry).collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
+    #[test]
+    fn every_replica_has_a_pod_that_no_other_replica_disturbs(
+        changes in prop::collection::vec((0..4_u8, prop::option::of(any_state())), 1..12),
+    ) {
+        let (mut servers, mut containers, mut before) = (Servers::default(), BTreeMap::new(), BTreeMap::new());
+        for (index, state) in changes {
+            let changed = format!("web-{index}");
+            containers.remove(&changed);
+            containers.extend(state.map(|state| (changed.clone(), state)));
+            let pods = converge(&mut servers, &Vec::from_iter(containers.clone()));
+            for (origin, state) in &containers {
+                prop_assert!(pods.contains_key(origin) || !matches!(state, State::Running(_)), "{origin} has no pod");
+                prop_assert!(*origin == changed || pods.get(origin) == before.get(origin), "{origin} was disturbed");
+            }
+            if before.is_empty() {
+                prop_assert!(pods.values().all(|(name, _)| name == "web-n1"));
+            }
+            prop_assert!(pods.keys().all(|origin| containers.get(origin).is_some_and(|state| *state != State::Stopped)));
+            before = pods;
+        }
+    }
+}
+
+#[test]
+fn replicas_keep_their_names_before_the_view_has_their_pods() {
+    let replicas =
+        |origins: &[&str]| of(Source::Podman, origins.iter().map(|one| workload("web", one, "v1", 80)).collect());
+    let first = desired(&replicas(&["b"]), NODE, 0);
+    let owners = Owners::new(&BTreeMap::new(), NODE, &first);
+    let second = crate::workload::desired::desired(&replicas(&["a", "b"]), NODE, 0, &owners);
+    assert_eq!((second.pods.len(), second.pods[&NamespacedName::new("default", "web-n1")].origin.as_str()), (2, "b"));
+}
+
+#[test]
+fn a_replica_does_not_take_the_name_of_one_whose_state_is_unknown() {
+    let mut servers = Servers::default();
+    converge(&mut servers, &[("b".to_owned(), State::Running(None))]);
+    let workloads = vec![workload("web", "a", "v1", 80)];
+    let found = Found { workloads, unknown: ["b".to_owned()].into(), ..Found::default() };
+    let words = [(Source::Docker, Word { found: Some(found), ..Word::default() })].into();
+    let owners = Owners::new(&servers.pods, NODE, &Desired::default());
+    let desired = crate::workload::desired::desired(&words, NODE, 0, &owners);
+    let plan = reconcile(&desired, &servers.pods, (NODE, &BTreeSet::new()));
+    assert!(matches!(&plan.ops[..], [(_, Op::Create(_))]), "{plan:?}");
+}
+
+#[test]
+fn every_replica_conflicts_with_an_earlier_source() {
+    let mut words = of(Source::Podman, vec![workload("web", "a", "v1", 80)]);
+    words.extend(of(Source::Docker, vec![workload("web", "b", "v1", 80), workload("web", "c", "v1", 80)]));
+    let desired = desired(&words, NODE, 0);
+    assert_eq!((desired.pods.len(), desired.problems.len()), (1, 2));
 }
 
 #[test]

@@ -1,0 +1,160 @@
+//! A container's port bindings: the address and ports at which its pod is registered, and where the engine forwards them. Pure.
+
+use crate::plan::Family;
+use crate::plan::published::PublishedPort;
+use crate::plan::service::Protocol;
+use crate::workload::container::{Container, Published};
+use crate::workload::form::Port;
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+/// Where a pod is registered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Location {
+    /// At the node's address. The family is set if the ports are not published in both.
+    Node(Option<Family>),
+    /// At one address of the host.
+    Address(IpAddr),
+}
+
+/// Chooses one location at which all of a pod's ports are published, and returns it with the host ports. `named` is the
+/// ports in the container's labels; if it is empty, all published ports are used.
+///
+/// # Errors
+/// A port is not published, or the ports have no address in common.
+pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Vec<Port>), String> {
+    let wanted = wanted(published, named);
+    if wanted.is_empty() {
+        let fix = "-p 8080:80, or --network host and the label fairlead.io/port";
+        return Err(format!("it publishes no port on an address of the host: {fix}"));
+    }
+    if let Some(Port { port, .. }) = wanted.iter().find(|port| bindings(published, port).next().is_none()) {
+        let fix = format!("-p 8080:{port}, or --network host");
+        return Err(format!("label fairlead.io/port: {port} is not published on an address of the host: {fix}"));
+    }
+    let addresses = wanted.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.address);
+    let addresses: BTreeSet<IpAddr> = addresses.collect();
+    let at_node = [None, Some(Family::V4), Some(Family::V6)].map(Location::Node);
+    let specific = addresses.iter().copied().filter(|address| !address.is_unspecified()).map(Location::Address);
+    let mut locations = at_node.into_iter().chain(specific);
+    locations.find_map(|location| Some((location, ports_at(published, &wanted, location)?))).ok_or_else(|| {
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        format!(
+            "its ports are published on different addresses ({}) and a pod has only one: publish them on the same \
+             address, or select some with the label fairlead.io/port",
+            addresses.join(", ")
+        )
+    })
+}
+
+/// Returns the pod's ports at an address from the container's labels, if the container publishes them on that address.
+pub fn register_at(published: &[Published], named: &[Port], address: IpAddr) -> Option<Vec<Port>> {
+    published.iter().find(|binding| binding.address == address)?;
+    ports_at(published, &wanted(published, named), Location::Address(address))
+}
+
+fn wanted(published: &[Published], named: &[Port]) -> Vec<Port> {
+    if !named.is_empty() {
+        return named.to_vec();
+    }
+    let all: BTreeSet<_> = reachable(published).map(|binding| (binding.inside, binding.protocol.clone())).collect();
+    all.into_iter().map(|(port, protocol)| Port { port, protocol, ..Port::default() }).collect()
+}
+
+/// The bindings that other hosts can reach.
+fn reachable(published: &[Published]) -> impl Iterator<Item = &Published> {
+    published.iter().filter(|binding| !binding.address.is_loopback() && binding.outside != 0)
+}
+
+fn bindings<'a>(published: &'a [Published], port: &'a Port) -> impl Iterator<Item = &'a Published> {
+    let protocol = if port.protocol.is_empty() { "TCP" } else { &port.protocol };
+    reachable(published).filter(move |binding| binding.inside == port.port && binding.protocol == protocol)
+}
+
+/// Returns the ports with their host ports, if all are published at the location. Of several host ports, the lowest is used.
+fn ports_at(published: &[Published], wanted: &[Port], location: Location) -> Option<Vec<Port>> {
+    let host_port = |port: &Port| {
+        let on = |family: Family, address: Option<IpAddr>| -> BTreeSet<u16> {
+            let covers = |ip: IpAddr| Some(ip) == address || (ip.is_unspecified() && Family::of(ip) == family);
+            bindings(published, port).filter(|binding| covers(binding.address)).map(|binding| binding.outside).collect()
+        };
+        let (host_ports, host_ip) = match location {
+            Location::Node(None) => (&on(Family::V4, None) & &on(Family::V6, None), None),
+            Location::Node(Some(family)) => (on(family, None), None),
+            Location::Address(ip) => (on(Family::of(ip), Some(ip)), Some(ip)),
+        };
+        Some(Port { published: *host_ports.first()?, host_ip, ..port.clone() })
+    };
+    wanted.iter().map(host_port).collect()
+}
+
+/// Returns each binding with the container address of its family that it leads to.
+pub fn forwarded(container: &Container) -> impl Iterator<Item = PublishedPort> {
+    reachable(&container.published).filter(|_| !container.host_network).filter_map(|binding| {
+        let ip = container.addresses.iter().find(|ip| Family::of(**ip) == Family::of(binding.address))?;
+        Some(PublishedPort {
+            protocol: Protocol::from_kubernetes(&binding.protocol)?,
+            host_address: Some(binding.address).filter(|address| !address.is_unspecified()),
+            host_port: binding.outside,
+            container: SocketAddr::new(*ip, binding.inside),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `ADDRESS:HOSTPORT=PORT` words.
+    fn published(text: &str) -> Vec<Published> {
+        let binding = |word: &str| {
+            let (host, inside) = word.split_once('=').unwrap();
+            let host: SocketAddr = host.parse().unwrap();
+            Published {
+                inside: inside.parse().unwrap(),
+                protocol: "TCP".into(),
+                outside: host.port(),
+                address: host.ip(),
+            }
+        };
+        text.split(' ').map(binding).collect()
+    }
+
+    #[test]
+    fn a_pod_is_registered_where_all_its_ports_are_published() {
+        let at = |address: &str| Location::Address(address.parse().unwrap());
+        let (v4, v6) = (Location::Node(Some(Family::V4)), Location::Node(Some(Family::V6)));
+        for (bindings, location, host_ports) in [
+            ("0.0.0.0:8080=80 [::]:8080=80 127.0.0.1:8081=81", Location::Node(None), vec![8080]),
+            ("0.0.0.0:8080=80 [::]:8080=80 10.0.0.5:80=80", Location::Node(None), vec![8080]),
+            ("0.0.0.0:8080=80", v4, vec![8080]),
+            ("[::]:8080=80", v6, vec![8080]),
+            ("0.0.0.0:32769=80 [::]:32768=80", v4, vec![32769]),
+            ("10.0.0.5:8080=80", at("10.0.0.5"), vec![8080]),
+            ("[fd00::5]:8080=80", at("fd00::5"), vec![8080]),
+            ("[fd00::5]:8080=80 10.0.0.5:8081=80", at("10.0.0.5"), vec![8081]),
+            ("0.0.0.0:8080=80 10.0.0.5:8081=81", at("10.0.0.5"), vec![8080, 8081]),
+            ("10.0.0.5:1=80 10.0.0.6:2=80 10.0.0.6:3=81", at("10.0.0.6"), vec![2, 3]),
+        ] {
+            let (found, ports) = register(&published(bindings), &[]).unwrap();
+            assert_eq!(
+                (found, ports.iter().map(|port| port.published).collect()),
+                (location, host_ports),
+                "{bindings}"
+            );
+            let host_ip = if let Location::Address(ip) = location { Some(ip) } else { None };
+            assert!(ports.iter().all(|port| port.host_ip == host_ip), "{bindings}");
+        }
+        for bindings in ["10.0.0.5:8080=80 10.0.0.6:8081=81", "0.0.0.0:8080=80 [fd00::5]:8081=81"] {
+            assert!(register(&published(bindings), &[]).unwrap_err().contains("different addresses"));
+            assert!(register(&published(bindings), &[Port { port: 81, ..Port::default() }]).is_ok());
+        }
+    }
+
+    #[test]
+    fn the_address_label_selects_among_the_published_addresses() {
+        let bindings = published("10.0.0.5:1=80 [fd00::5]:2=80 0.0.0.0:3=80");
+        assert_eq!(register_at(&bindings, &[], "fd00::5".parse().unwrap()).unwrap()[0].published, 2);
+        assert_eq!(register_at(&bindings, &[], "10.88.0.2".parse().unwrap()), None);
+    }
+}

@@ -1,0 +1,103 @@
+//! Pod names for replicas: containers of one engine that declare the same workload name. Pure.
+//!
+//! One replica is `NAME-NODE` and the others are `NAME-HASH-NODE`. INVARIANT: a container keeps the name of its pod while
+//! it runs, whatever other replicas do. The pods themselves record the assignment, so it survives an agent restart.
+
+use crate::workload::desired::{Absent, Desired, State, Workload};
+use crate::workload::form::digest;
+use crate::workload::sockets::ENGINES;
+use fairlead_proto::model::DEFAULT_NAMESPACE;
+use fairlead_proto::model::workload::{Mark, Source};
+use fairlead_proto::v1::Pod;
+use fairlead_proto::view::NamespacedName;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Length of the hash in a replica's name.
+const HASH_DIGITS: usize = 8;
+
+/// The container that each pod name belongs to, by source and origin.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Owners(BTreeMap<NamespacedName, (Source, String)>);
+
+impl Owners {
+    /// Reads the owners from the node's pods. `chosen` adds earlier choices whose pods are not in the view yet.
+    #[must_use]
+    pub fn new(have: &BTreeMap<NamespacedName, Pod>, node: &str, chosen: &Desired) -> Self {
+        let mut owners: BTreeMap<_, _> = have
+            .iter()
+            .filter_map(|(name, pod)| {
+                Mark::of(pod, node).map(|mark| (name.clone(), (mark.source, mark.origin.to_owned())))
+            })
+            .collect();
+        let with_pod: BTreeSet<(Source, String)> = owners.values().cloned().collect();
+        for (name, wanted) in &chosen.pods {
+            let owner = (wanted.source, wanted.origin.clone());
+            if matches!(wanted.state, State::Running(_)) && !with_pod.contains(&owner) {
+                owners.entry(name.clone()).or_insert(owner);
+            }
+        }
+        owners.retain(|_, (source, _)| ENGINES.contains(source));
+        Self(owners)
+    }
+
+    fn origin(&self, source: Source, name: &NamespacedName) -> Option<&str> {
+        self.0.get(name).filter(|(owner, _)| *owner == source).map(|(_, origin)| origin.as_str())
+    }
+}
+
+/// Returns an engine's workloads, each with a name of its own, in order of precedence. `workloads` is sorted by origin,
+/// and `earlier` has the pods of the sources that take precedence over this one.
+#[must_use]
+pub fn assign_names(
+    (source, workloads): (Source, &[&Workload]),
+    node: &str,
+    owners: &Owners,
+    earlier: &Desired,
+) -> Vec<Workload> {
+    let mut groups: BTreeMap<NamespacedName, Vec<&Workload>> = BTreeMap::new();
+    for workload in workloads {
+        groups.entry(pod_name(workload, node)).or_default().push(workload);
+    }
+    let mut named = Vec::new();
+    for (plain, mut group) in groups {
+        if earlier.pods.get(&plain).is_some_and(|other| other.state != State::Stopped) {
+            // Each of them is reported as a conflict.
+            named.extend(group.into_iter().cloned());
+            continue;
+        }
+        let owner = owners.origin(source, &plain);
+        group.sort_by_key(|workload| owner != Some(workload.origin.as_str()));
+        let mut is_taken = owner.is_some_and(|origin| earlier.absent(source, origin) == Absent::Unknown);
+        for workload in group {
+            let replica = with_hash(workload);
+            let is_running = matches!(workload.state, State::Running(_));
+            if owners.origin(source, &pod_name(&replica, node)) == Some(workload.origin.as_str()) {
+                named.push(replica);
+            } else if owner == Some(workload.origin.as_str()) {
+                is_taken = workload.state != State::Stopped;
+                named.push(workload.clone());
+            } else if is_running {
+                named.push(if is_taken { replica } else { workload.clone() });
+                is_taken = true;
+            } else if !is_taken && workload.state == State::Stopped {
+                // It has no pod and gets none, but the node's report counts the workload as stopped.
+                named.push(workload.clone());
+            }
+        }
+    }
+    named
+}
+
+fn pod_name(workload: &Workload, node: &str) -> NamespacedName {
+    let metadata = workload.form.pod.metadata.clone().unwrap_or_default();
+    let namespace = if metadata.namespace.is_empty() { DEFAULT_NAMESPACE } else { &metadata.namespace };
+    NamespacedName::new(namespace, format!("{}-{node}", metadata.name))
+}
+
+fn with_hash(workload: &Workload) -> Workload {
+    let mut replica = workload.clone();
+    let name = &mut replica.form.pod.metadata.get_or_insert_default().name;
+    name.push('-');
+    name.extend(digest(workload.origin.as_bytes()).chars().take(HASH_DIGITS));
+    replica
+}

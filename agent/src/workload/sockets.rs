@@ -1,0 +1,224 @@
+//! The API sockets of container engines, and how the readings of several sockets combine into one per engine.
+//!
+//! A pod's marks name only the engine. Containers behind any socket but the engine's first therefore have the origin
+//! `NAME@SCOPE`, which keeps origins unique. A socket that cannot be read affects only its own pods.
+
+use crate::plan::published::PublishedPort;
+use crate::workload::desired::{Found, Word};
+use fairlead_proto::model::workload::Source;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// The sources that are container engines.
+pub const ENGINES: [Source; 2] = [Source::Podman, Source::Docker];
+/// The usual sockets.
+const USUAL: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
+/// Limit on the number of sockets.
+const MAX_SOCKETS: usize = 32;
+
+/// Where containers are asked for.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Sockets {
+    /// Nowhere.
+    Off,
+    /// At the usual sockets that are there.
+    #[default]
+    Auto,
+    /// At these.
+    At(Vec<PathBuf>),
+}
+
+/// One API socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Socket {
+    /// The engine behind it.
+    pub source: Source,
+    /// Its path, with links resolved.
+    pub path: PathBuf,
+    /// Empty for the engine's first socket, otherwise the path as configured.
+    pub scope: String,
+}
+
+impl Socket {
+    /// Returns the origin of a container behind this socket.
+    #[must_use]
+    pub fn origin(&self, container: &str) -> String {
+        if self.scope.is_empty() { container.to_owned() } else { format!("{container}@{}", self.scope) }
+    }
+}
+
+/// Returns the [`Socket::scope`] in a container's origin. Container names cannot contain `@`.
+#[must_use]
+pub fn scope_of(origin: &str) -> &str {
+    origin.split_once('@').map_or("", |(_, scope)| scope)
+}
+
+/// Every socket with its latest reading.
+#[derive(Debug)]
+pub struct Engines(Vec<(Socket, Word)>);
+
+impl Engines {
+    /// Lists each socket once. A file name that contains `docker` is Docker's, unless it is a link to Podman's socket.
+    ///
+    /// # Errors
+    /// There are too many sockets.
+    pub fn new(sockets: &Sockets) -> Result<Self, String> {
+        let paths = match sockets {
+            Sockets::Off => Vec::new(),
+            Sockets::Auto => USUAL.map(PathBuf::from).to_vec(),
+            Sockets::At(paths) => paths.clone(),
+        };
+        if paths.len() > MAX_SOCKETS {
+            return Err(format!("--container-socket names {} sockets; the limit is {MAX_SOCKETS}", paths.len()));
+        }
+        let mut engines = Self(Vec::new());
+        for configured in paths {
+            let path = configured.canonicalize().unwrap_or_else(|_| configured.clone());
+            if engines.sockets().any(|socket| socket.path == path) {
+                continue;
+            }
+            let is_docker = path.file_name().is_some_and(|name| name.to_string_lossy().contains("docker"));
+            let source = if is_docker { Source::Docker } else { Source::Podman };
+            let is_first = engines.of(source).next().is_none();
+            let scope = if is_first { String::new() } else { configured.display().to_string() };
+            engines.0.push((Socket { source, path, scope }, Word::unread(0, *sockets != Sockets::Auto)));
+        }
+        Ok(engines)
+    }
+
+    /// Returns the sockets.
+    pub fn sockets(&self) -> impl Iterator<Item = &Socket> {
+        self.0.iter().map(|(socket, _)| socket)
+    }
+
+    /// Returns the latest reading of each socket.
+    pub fn words(&self) -> impl Iterator<Item = &Word> {
+        self.0.iter().map(|(_, word)| word)
+    }
+
+    /// Returns the latest reading of one socket.
+    pub fn word_mut(&mut self, source: Source, scope: &str) -> Option<&mut Word> {
+        self.0.iter_mut().find(|(socket, _)| socket.source == source && socket.scope == scope).map(|(_, word)| word)
+    }
+
+    fn of(&self, source: Source) -> impl Iterator<Item = &(Socket, Word)> {
+        self.0.iter().filter(move |(socket, _)| socket.source == source)
+    }
+
+    /// Combines the readings of an engine's sockets.
+    #[must_use]
+    pub fn merged(&self, source: Source, now_ms: u64) -> Word {
+        let sockets: Vec<_> = self.of(source).collect();
+        match sockets[..] {
+            [] => return Word::off(),
+            [(_, only)] => return only.clone(),
+            _ => {}
+        }
+        let mut all = Found::default();
+        for (socket, word) in sockets {
+            if word.is_waited_for(now_ms) {
+                all.unreadable_scopes.insert(socket.scope.clone());
+            }
+            if let Some((_, why)) = word.unreadable.as_ref().filter(|(_, why)| word.asked && !why.is_empty()) {
+                all.problems.push((String::new(), format!("can't be read: {why}")));
+            }
+            if let Some(found) = word.counts(now_ms).cloned() {
+                all.workloads.extend(found.workloads);
+                all.problems.extend(found.problems);
+                all.unknown.extend(found.unknown);
+                all.alive.get_or_insert_default().extend(found.alive.unwrap_or_default());
+            }
+        }
+        Word { found: Some(all), ..Word::default() }
+    }
+
+    /// Updates each engine's published ports, and returns whether any changed. An entry stays while the engine's rootful
+    /// socket may be one that has not been read yet.
+    pub fn update_published(&self, published: &mut BTreeMap<Source, Vec<PublishedPort>>, now_ms: u64) -> bool {
+        let mut changed = false;
+        for source in ENGINES {
+            let words = || self.of(source).map(|(_, word)| word);
+            let rootful: Vec<_> = words().filter_map(|word| word.counts(now_ms)?.published.as_ref()).collect();
+            if !rootful.is_empty() {
+                let ports: Vec<PublishedPort> = rootful.into_iter().flatten().copied().collect();
+                changed |= published.get(&source) != Some(&ports);
+                published.insert(source, ports);
+            } else if !words().any(|word| word.found.is_none() && word.is_waited_for(now_ms)) {
+                changed |= published.remove(&source).is_some();
+            }
+        }
+        changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::service::Protocol;
+    use crate::workload::desired::{Absent, PATIENCE_MS, desired};
+    use crate::workload::replicas::Owners;
+
+    const ROOTFUL: &str = "/nonexistent/podman.sock";
+    const ROOTLESS: &str = "/nonexistent/1000/podman.sock";
+
+    fn at(paths: &[&str]) -> Engines {
+        Engines::new(&Sockets::At(paths.iter().map(PathBuf::from).collect())).unwrap()
+    }
+
+    fn ports(host_port: u16) -> Vec<PublishedPort> {
+        let container = ([10, 88, 0, 2], 80).into();
+        vec![PublishedPort { protocol: Protocol::Tcp, host_address: None, host_port, container }]
+    }
+
+    #[test]
+    fn each_socket_is_listed_once_and_later_ones_have_a_scope() {
+        let engines = at(&[ROOTFUL, "/nonexistent/docker.sock", ROOTLESS, ROOTFUL]);
+        let origins: Vec<_> = engines.sockets().map(|socket| (socket.source, socket.origin("web"))).collect();
+        let scoped = format!("web@{ROOTLESS}");
+        assert_eq!(scope_of(&scoped), ROOTLESS);
+        assert_eq!(origins, [(Source::Podman, "web".into()), (Source::Docker, "web".into()), (Source::Podman, scoped)]);
+        let dir = tempfile::tempdir().unwrap();
+        let (podman, docker) = (dir.path().join("podman.sock"), dir.path().join("docker.sock"));
+        std::fs::write(&podman, "").unwrap();
+        std::os::unix::fs::symlink(&podman, &docker).unwrap();
+        let linked = Engines::new(&Sockets::At(vec![docker, podman])).unwrap();
+        assert_eq!(linked.sockets().map(|socket| socket.source).collect::<Vec<_>>(), [Source::Podman]);
+        assert!(Engines::new(&Sockets::At(vec![ROOTFUL.into(); 33])).unwrap_err().contains("limit is 32"));
+    }
+
+    #[test]
+    fn an_unreadable_socket_keeps_only_its_own_pods() {
+        let mut engines = at(&[ROOTFUL, ROOTLESS]);
+        let empty = Found { alive: Some([].into()), ..Found::default() };
+        engines.word_mut(Source::Podman, "").unwrap().take(Ok(empty), 0);
+        engines.word_mut(Source::Podman, ROOTLESS).unwrap().take(Err("no socket".into()), 0);
+        let at = |now| {
+            let words = [(Source::Podman, engines.merged(Source::Podman, now))].into();
+            let desired = desired(&words, "n1", now, &Owners::default());
+            assert_eq!(desired.problems[0].to_string(), "podman: can't be read: no socket");
+            ["web".to_owned(), format!("web@{ROOTLESS}")].map(|origin| desired.absent(Source::Podman, &origin))
+        };
+        assert_eq!(at(1), [Absent::Dead, Absent::Unknown]);
+        assert_eq!(at(PATIENCE_MS), [Absent::Dead, Absent::Dead]);
+    }
+
+    #[test]
+    fn saved_ports_stay_until_the_engine_is_read_off_or_unreadable_for_too_long() {
+        let saved = BTreeMap::from([(Source::Podman, ports(1)), (Source::Docker, ports(2))]);
+        let (mut engines, mut published) = (at(&[ROOTFUL, ROOTLESS]), saved.clone());
+        engines.word_mut(Source::Podman, "").unwrap().take(Err("no socket".into()), 0);
+        engines.word_mut(Source::Podman, ROOTLESS).unwrap().take(Ok(Found::default()), 0);
+        assert!(engines.update_published(&mut published, 1));
+        assert_eq!(published, [(Source::Podman, ports(1))].into());
+        let mut expired = saved;
+        assert!(engines.update_published(&mut expired, PATIENCE_MS) && expired.is_empty());
+
+        let found = Found { published: Some(ports(3)), ..Found::default() };
+        engines.word_mut(Source::Podman, "").unwrap().take(Ok(found), 2);
+        assert!(engines.update_published(&mut published, 2));
+        engines.word_mut(Source::Podman, "").unwrap().take(Err("no socket".into()), 3);
+        assert!(!engines.update_published(&mut published, PATIENCE_MS + 2));
+        assert_eq!(published, [(Source::Podman, ports(3))].into());
+        assert!(engines.update_published(&mut published, PATIENCE_MS + 3) && published.is_empty());
+    }
+}
