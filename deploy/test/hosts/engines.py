@@ -5,6 +5,7 @@ real path and no image has to be downloaded.
 """
 
 import io
+import json
 import os
 import socket
 import stat
@@ -115,6 +116,13 @@ class Podman(Engine):
         self._import_image()
         spawn(*self.command, "system", "service", "--time=0", f"unix://{self.api}", log=sandbox.WORK / "podman.log")
         _wait_for_api(self.api)
+
+    def run(self, name, *flags):
+        container = super().run(name, *flags)
+        # Netavark leaves a bridge's address unset, so it changes with each port and containers keep a stale neighbour.
+        for bridge in json.loads(run("ip", "-json", "link", "show", "type", "bridge").stdout):
+            run("ip", "link", "set", bridge["ifname"], "address", bridge["address"])
+        return container
 
     def _prepare(self):
         self.api.parent.mkdir()
