@@ -262,9 +262,7 @@ impl<'a> Look<'a> {
     /// Named target ports that pods don't have.
     fn ports(&self, findings: &mut Vec<Finding>) {
         for port in &self.spec.ports {
-            let Some(wanted) = target_name(port) else {
-                continue;
-            };
+            let Some(wanted) = target_name(port) else { continue };
             let lacking: Vec<_> = self.matched.iter().filter(|pod| !has_port(pod, wanted, &port.protocol)).collect();
             let Some(first) = lacking.first() else {
                 continue;
