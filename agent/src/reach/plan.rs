@@ -165,7 +165,8 @@ pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Atte
             let there = NodeFacts { node_name: other.clone(), ..facts.clone() };
             for (family, plan) in plans(&there, &node.zone) {
                 let mut addresses = node.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
-                let address = addresses.find(|ip| Family::of(*ip) == family);
+                let has_source = facts.node_ips.iter().any(|ip| Family::of(*ip) == family);
+                let address = addresses.find(|ip| has_source && Family::of(*ip) == family);
                 all.extend(address.and_then(|ip| other_node_port(&plan, (other, ip))));
             }
         }

@@ -116,7 +116,9 @@ def restart_keeps_connections(case, paths):
 @profile("docker-options", "-p IP:, replicas, host network, health check, no labels", engine_type=Docker)
 def container_options(case, engine_type):
     engine = start_engine(case, engine_type)
-    second_address = {4: case.n1.add_address("eth0", LAN, 111)[4]}
+    # IPv4 only: with a second IPv6 address, an engine's userland proxy answers UDP from the wrong one, Service or not.
+    second_address = {4: LAN[111][4]}
+    case.n1.configure(f"address add {second_address[4]}/{LAN.cidr[4].prefixlen} dev eth0")
     bound = engine.run_server("bound", *labels("bound"), *publish(8080, second_address[4]))
     start_cluster(case, engine, flows("to the published port", case.lan, second_address, 8080, "bound"))
     services = case.cluster.create_services("bound", "replicas", "checked", "unlabelled", families=IPV4)
