@@ -11,6 +11,7 @@ from traffic import connect, flows, send, serve
 SECOND_NETWORK = Subnet("172.30.0.0/24", "fd00:30::/64")
 IPV4 = (4,)
 NO_USER_NAMESPACES = {"ipvs": "the user-mode kernel runs the test in a chroot, which forbids user namespaces"}
+NO_EXEC = {"ipvs": "runc cannot run a command in a container in the user-mode kernel"}
 
 
 def docker_without_proxy():
@@ -113,7 +114,7 @@ def restart_keeps_connections(case, paths):
 )
 @profile("podman-options", "container options in Podman", engine_type=Podman)
 @profile("docker-no-proxy-options", "container options without the proxy", engine_type=docker_without_proxy)
-@profile("docker-options", "-p IP:, replicas, host network, health check, no labels", engine_type=Docker)
+@profile("docker-options", "-p IP:, replicas, host network, no labels", engine_type=Docker)
 def container_options(case, engine_type):
     engine = start_engine(case, engine_type)
     # IPv4 only: with a second IPv6 address, an engine's userland proxy answers UDP from the wrong one, Service or not.
@@ -121,8 +122,8 @@ def container_options(case, engine_type):
     case.n1.configure(f"address add {second_address[4]}/{LAN.cidr[4].prefixlen} dev eth0")
     bound = engine.run_server("bound", *labels("bound"), *publish(8080, second_address[4]))
     start_cluster(case, engine, flows("to the published port", case.lan, second_address, 8080, "bound"))
-    services = case.cluster.create_services("bound", "replicas", "checked", "unlabelled", families=IPV4)
-    bound_service, replicas, checked, unlabelled = services
+    services = case.cluster.create_services("bound", "replicas", "unlabelled", families=IPV4)
+    bound_service, replicas, unlabelled = services
 
     case.expect_working("-p IP:8080:80", case.paths(bound_service) + from_containers(case, bound_service, bound))
     addresses = [address for address, _ in case.cluster.endpoints(bound_service)]
@@ -134,13 +135,12 @@ def container_options(case, engine_type):
     (host_network,) = case.cluster.create_services("host-network")
     case.expect_traffic("--network host", case.paths(host_network) + from_containers(case, host_network, bound))
 
-    health_check_decides(case, engine, checked)
     ipv4_container_in_dual_stack_service(case)
 
     engine.run_server("unlabelled", *publish(8086))
     write_workload(case.n1, "unlabelled", 8086)
-    engine.cli("kill", "bound", "replica-1", "replica-2", "host-network", "checked")
-    case.cluster.cli("delete", "service", "bound", "replicas", "host-network", "checked", "dual-stack")
+    engine.cli("kill", "bound", "replica-1", "replica-2", "host-network")
+    case.cluster.cli("delete", "service", "bound", "replicas", "host-network", "dual-stack")
     case.unrelated = {flow: outcome for flow, outcome in case.unrelated.items() if "bound" not in flow.servers}
     case.agents[case.n1].flags = [f for f in case.agents[case.n1].flags if f not in engine.agent_flags]
     case.agents[case.n1].restart("--container-socket=off")
@@ -155,20 +155,26 @@ def replicas_all_serve(case, engine, service):
     missing = {flow: set(names) for flow in paths}
 
     def problems():
-        # Ten requests a poll: a path misses one of two replicas once in 512 polls.
-        for _ in range(10):
-            if pending := [flow for flow in paths if missing[flow]]:
-                for flow, outcome in send(pending, 0.5).items():
-                    missing[flow].discard(outcome.server)
+        # One path at a time: under round robin, two paths that take turns would each see one replica only.
+        for flow in paths:
+            for _ in range(10):
+                if missing[flow]:
+                    missing[flow].discard(send([flow], 0.5)[flow].server)
         return [f"{flow}: never answered by {', '.join(sorted(left))}" for flow, left in missing.items() if left]
 
     case.eventually("replicas with the same labels all answer", problems)
     case.expect_traffic("replicas", paths)
 
 
-def health_check_decides(case, engine, service):
+@profile("podman-rootless-health", "a health check in rootless Podman", excluded=NO_EXEC, engine_type=RootlessPodman)
+@profile("podman-health", "a health check in Podman", excluded=NO_EXEC, engine_type=Podman)
+@profile("docker-health", "a health check in Docker", excluded=NO_EXEC, engine_type=Docker)
+def health_check_decides(case, engine_type):
+    engine = start_engine(case, engine_type)
     health = ["--health-cmd=/bin/busybox test -e /healthy", "--health-interval=1s", "--health-retries=1"]
     engine.run_server("checked", *labels("checked"), *publish(8085), *health)
+    start_cluster(case, engine, [])
+    (service,) = case.cluster.create_services("checked", families=IPV4)
 
     def becomes(ready):
         def problems():
