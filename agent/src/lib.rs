@@ -222,7 +222,7 @@ impl Start {
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
         let probes = Probes::new(shared.clone(), sync.book(), host.node_ip, (told, bus));
         let reconcile = Reconcile::new(shared, kernel, facts, progress).watched(asked, drifts).tells(standing);
-        tasks.spawn_apart("reconcile", reconcile.with_host(host.manager).run(cancel.clone()));
+        tasks.spawn_apart("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
         tasks.spawn("sync", sync.run(cancel.clone()));
         tasks.spawn("certificate", certificate.run(cancel.clone()));
         tasks.spawn("probe", probes.run(namespace.clone(), cancel.clone()));

@@ -11,7 +11,7 @@ mod audits;
 use crate::audit::{self, AUDIT_SHARE, Audit};
 use crate::budget::Budget;
 use crate::drift::Drifts;
-use crate::host::{Invalidated, Manager};
+use crate::host::{HostController, Invalidated};
 use crate::kernel::{Kernel, KernelError};
 use crate::metrics::now;
 use crate::plan::compile::Pace;
@@ -92,7 +92,7 @@ pub struct Reconcile<P: Plane> {
     drifts: Arc<Drifts>,
     standing: Arc<Standing>,
     /// `None`: the host is neither examined nor changed.
-    host: Option<Manager>,
+    host: Option<HostController>,
     /// `facts` changed since they were last published.
     facts_changed: bool,
 }
@@ -164,9 +164,9 @@ impl<P: Plane> Reconcile<P> {
         self
     }
 
-    /// With the manager of the host's settings.
+    /// With the controller of the host's settings.
     #[must_use]
-    pub fn with_host(mut self, host: Option<Manager>) -> Self {
+    pub fn with_host(mut self, host: Option<HostController>) -> Self {
         self.host = host;
         self
     }
@@ -409,7 +409,7 @@ async fn told(noticed: &mut Option<mpsc::Receiver<()>>) -> Option<()> {
     }
 }
 
-async fn host_changed(host: &mut Option<Manager>) {
+async fn host_changed(host: &mut Option<HostController>) {
     match host {
         Some(host) => host.changed().await,
         None => std::future::pending().await,

@@ -141,9 +141,7 @@ async fn serve(
         tasks.spawn_quiet("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
-    if let Some(started) = started {
-        let _ = started.send(consensus.clone());
-    }
+    let _ = started.map(|started| started.send(consensus.clone()));
     let ended = tasks.until_end().await;
     tracing::info!("shutting down");
     serving.cancel();

@@ -1,15 +1,15 @@
 //! The host around the data plane: its addresses, routes, forwarding settings and firewall.
 //!
-//! `watch` follows the network, and [`Manager`] turns it into facts for the rules and applies `settings`. `firewall` keeps
+//! `watch` follows the network, and [`HostController`] turns it into facts for the rules and applies `settings`. `firewall` keeps
 //! Service traffic accepted and finds the rules that still block it. Both publish `conditions`.
 //!
 //! INVARIANT: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every change.
 
 pub mod conditions;
+mod controller;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
-mod manager;
 pub mod network;
 pub mod overlap;
 mod record;
@@ -19,7 +19,7 @@ mod settings;
 pub mod usage;
 mod watch;
 
-pub use manager::{Invalidated, Manager};
+pub use controller::{HostController, Invalidated};
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
@@ -27,11 +27,11 @@ use crate::plan::published::PublishedPort;
 use crate::tasks::Tasks;
 use crate::{AgentError, Config, modes};
 use conditions::Reporter;
+use controller::{Inputs, Outputs};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{HostNetwork, HostReport};
 use firewall::Firewall;
 use ipnet::IpNet;
-use manager::{Inputs, Outputs};
 use record::Record;
 use std::collections::BTreeMap;
 use std::io;
@@ -60,7 +60,7 @@ pub struct Options {
 /// The host's connections to the agent's other tasks.
 pub struct Host {
     /// For the reconcile loop; `None` in dry-run mode.
-    pub manager: Option<Manager>,
+    pub controller: Option<HostController>,
     /// The node's primary address.
     pub node_ip: channel::Receiver<IpAddr>,
     /// The report for the servers.
@@ -74,7 +74,7 @@ impl Host {
     #[must_use]
     pub fn unmanaged(node_ip: IpAddr) -> Self {
         let (node_ip, report) = (channel::channel(node_ip).1, Reporter::default().subscribe());
-        Self { manager: None, node_ip, report, published: channel::Sender::default() }
+        Self { controller: None, node_ip, report, published: channel::Sender::default() }
     }
 
     /// Starts following the host, and opens its firewall for Service traffic.
@@ -127,7 +127,7 @@ impl Host {
         tasks.spawn("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
         tasks.spawn("server names", names.run(cancel.clone()));
         let (node_ip, report) = (outputs.node_ip.subscribe(), outputs.reporter.subscribe());
-        Ok(Self { manager: Some(Manager::new(options, inputs, outputs, record)), node_ip, report, published })
+        Ok(Self { controller: Some(HostController::new(options, inputs, outputs, record)), node_ip, report, published })
     }
 }
 

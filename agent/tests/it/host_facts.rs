@@ -80,7 +80,7 @@ fn only_a_multihomed_nodes_own_connections_are_masqueraded() {
     expect(&HostFacts::default(), NODE, "10.96.0.80:80", "10.0.0.12:8080");
     expect(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
     expect(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
-    expect(&host, NODE, "10.0.0.12:8080", "10.0.0.12:8080");
+    expect(&host, NODE, "10.0.0.13:8080", "10.0.0.13:8080");
 }
 
 #[test]

@@ -78,7 +78,8 @@ fn the_contract_ipvs() {
         assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
         step("another network namespace uses IPVS");
         let alone = plane.kernel.observe().unwrap();
-        let _neighbour = Programmed::<IpvsPlane>::start(Ipvs::new(Some(net.path("pod2"))), cases::node(), &services);
+        let facts = NodeFacts { node_ips: Vec::new(), ..cases::node() };
+        let _neighbour = Plane::start(Ipvs::new(Some(net.path("pod2"))), facts, &services);
         assert!(alone == plane.kernel.observe().unwrap(), "/proc/net/ip_vs omits entries then, and netlink does not");
         step("a restart");
         let before = (plane.kernel.observe().unwrap(), dump(&net));

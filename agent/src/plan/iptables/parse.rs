@@ -258,7 +258,8 @@ COMMIT
     #[test]
     fn what_ours_never_say_is_kept_as_text() {
         for text in [
-            "-i eth0 -j ACCEPT",
+            "-i eth0 -o eth1 -j ACCEPT",
+            "-m connmark --mark 0x1/0x1 -j ACCEPT",
             "-p tcp -m tcp --sport 5 -j ACCEPT",
             "-j DNAT --to-destination 10.0.0.1:80-90",
             "-j REJECT --reject-with icmp-host-prohibited",

@@ -8,6 +8,7 @@
 pub mod book;
 pub mod class;
 pub mod diff;
+mod jhash;
 pub mod op;
 pub mod pool;
 pub mod rules;

@@ -45,7 +45,7 @@ fn shares(net: &Net) -> Vec<u32> {
         (address, u16::try_from(10_000 + index % (CONNECTIONS / 2)).unwrap())
     };
     let sent = net.inside("out", || {
-        let mut sent = 0;
+        let (mut sent, mut lost) = (0, 0);
         for first in (0..CONNECTIONS).step_by(100) {
             // Few at once, or a queue would drop some.
             let sockets: Vec<UdpSocket> =
@@ -54,9 +54,11 @@ fn shares(net: &Net) -> Vec<u32> {
                 sent += u32::from(socket.send_to(b"!", "10.96.0.77:953").is_ok());
             }
             let patience = Instant::now() + PATIENCE;
-            while all() < sent && Instant::now() < patience {
+            while all() + lost < sent && Instant::now() < patience {
                 std::thread::yield_now();
             }
+            // Later batches must not wait for a packet that this one lost.
+            lost = sent - all();
         }
         sent
     });

@@ -20,7 +20,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What the manager follows.
+/// What the controller follows.
 pub struct Inputs {
     /// The host's network.
     pub network: watch::Receiver<Network>,
@@ -32,7 +32,7 @@ pub struct Inputs {
     pub discovered: watch::Receiver<Vec<PublishedPort>>,
 }
 
-/// What the manager publishes.
+/// What the controller publishes.
 pub struct Outputs {
     /// The node's primary address.
     pub node_ip: watch::Sender<IpAddr>,
@@ -53,8 +53,8 @@ pub enum Invalidated {
     Everything,
 }
 
-/// Manages the host for the reconcile loop. Its methods block briefly.
-pub struct Manager {
+/// Follows and configures the host for the reconcile loop. Its methods block briefly.
+pub struct HostController {
     options: Options,
     inputs: Inputs,
     outputs: Outputs,
@@ -71,8 +71,8 @@ pub struct Manager {
     settings_are_stale: bool,
 }
 
-impl Manager {
-    /// Creates the manager.
+impl HostController {
+    /// Creates the controller.
     #[must_use]
     pub fn new(options: Options, inputs: Inputs, outputs: Outputs, record: Record) -> Self {
         Self {

@@ -1,0 +1,58 @@
+//! The hash of the `jhash` expression, with which the tracer finds a client's Maglev slot.
+
+/// A hash as a number below another one (the kernel's `reciprocal_scale`).
+pub(super) fn scaled(hash: u32, below: u32) -> u32 {
+    u32::try_from((u64::from(hash) * u64::from(below)) >> 32).unwrap_or_default()
+}
+
+/// Bob Jenkins' hash as the kernel has it (include/linux/jhash.h), of bytes that are whole words.
+pub(super) fn jhash(bytes: &[u8], seed: u32) -> u32 {
+    let length = u32::try_from(bytes.len()).unwrap_or_default();
+    let mut words: Vec<u32> =
+        bytes.chunks_exact(4).map(|word| u32::from_ne_bytes([word[0], word[1], word[2], word[3]])).collect();
+    let start = 0xdead_beef_u32.wrapping_add(length).wrapping_add(seed);
+    let mut state = [start; 3];
+    let add = |state: &mut [u32; 3], words: &[u32]| {
+        for (sum, word) in state.iter_mut().zip(words) {
+            *sum = sum.wrapping_add(*word);
+        }
+    };
+    while words.len() > 3 {
+        add(&mut state, &words);
+        words.drain(..3);
+        // Each step takes the word after, then the one before is added to: (a, c, b), (b, a, c), (c, b, a), twice.
+        for (step, turn) in [4, 6, 8, 16, 19, 4].into_iter().enumerate() {
+            let (one, two, three) = (step % 3, (step + 2) % 3, (step + 1) % 3);
+            state[one] = state[one].wrapping_sub(state[two]) ^ state[two].rotate_left(turn);
+            state[two] = state[two].wrapping_add(state[three]);
+        }
+    }
+    if words.is_empty() {
+        return state[2];
+    }
+    add(&mut state, &words);
+    for (step, turn) in [14, 11, 25, 16, 4, 14, 24].into_iter().enumerate() {
+        let (one, two) = ((step + 2) % 3, (step + 1) % 3);
+        state[one] = (state[one] ^ state[two]).wrapping_sub(state[two].rotate_left(turn));
+    }
+    state[2]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What its C gives on a little-endian machine; the kernel tests ask the kernel itself.
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn hashes_are_the_kernels() {
+        let mut six = [0; 16];
+        six[..4].copy_from_slice(&[0x20, 0x01, 0x0d, 0xb8]);
+        six[15] = 2;
+        assert_eq!(jhash(&[192, 0, 2, 2], 0xf4_1e4d), 0x46b4_6da9);
+        assert_eq!(jhash(&[192, 0, 2, 2], 0), 0x36a1_c746);
+        assert_eq!(jhash(&six, 0xf4_1e4d), 0x4810_c211);
+        assert_eq!(jhash(&[], 0), 0xdead_beef);
+        assert_eq!((scaled(0, 4_093), scaled(u32::MAX, 4_093), scaled(1 << 31, 4_093)), (0, 4_092, 2_046));
+    }
+}
