@@ -104,7 +104,7 @@ impl Dataplane {
         }
         let facts = self.facts();
         let planned = self.shared.look(|view| reach::plan::plan(view, &facts, asked));
-        reach::answer(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
+        reach::test(planned, &facts.node_ips, self.inspect.as_ref(), self.namespace.as_deref())
     }
 
     fn trace(&self, asked: &TraceQuery) -> Result<TraceAnswer, String> {

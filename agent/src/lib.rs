@@ -8,6 +8,7 @@ mod audit;
 pub mod book;
 mod budget;
 pub mod certificate;
+mod compat;
 pub mod config;
 pub mod dataplane;
 pub mod drift;
@@ -144,6 +145,7 @@ async fn start(config: Config, cancel: CancellationToken) -> Result<(), AgentErr
         service_cidrs: cluster.service_cidrs,
         servers: cluster.servers,
         masquerade_all: config.masquerade_all,
+        tcp_be_liberal: true,
         host: HostFacts { leave_firewall_closed: !config.manage_firewall, ..HostFacts::default() },
     };
     let start = Start { config, store, loaded, facts, node_ip, namespace: namespace.clone(), cancel };
@@ -220,7 +222,7 @@ impl Start {
         let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
         let (sync, told) = look_for_workloads(sync, (&config, &shared, host.published), &mut tasks, &cancel)?;
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        let probes = Probes::new(shared.clone(), sync.book(), host.node_ip, (told, bus));
+        let probes = Probes::new(shared.clone(), sync.book(), node_ip, (told, bus)).following(host.node_ip);
         let reconcile = Reconcile::new(shared, kernel, facts, progress).watched(asked, drifts).tells(standing);
         tasks.spawn_apart("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
         tasks.spawn("sync", sync.run(cancel.clone()));

@@ -64,6 +64,9 @@ pub struct NodeFacts {
     pub servers: Vec<SocketAddr>,
     /// Masquerade everything that goes to a ClusterIP.
     pub masquerade_all: bool,
+    /// Has no effect, since no rule drops invalid packets. Kept for programs that set it.
+    #[doc(hidden)]
+    pub tcp_be_liberal: bool,
     /// The host's network.
     pub host: HostFacts,
 }

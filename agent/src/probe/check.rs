@@ -85,7 +85,7 @@ fn plan(
     if let Some(exec) = &probe.exec {
         // Whoever may write pods may not thereby run commands on hosts.
         let declared = (container.name.clone(), exec.command.clone());
-        let own = local.filter(|local| local.commands.contains(&declared));
+        let own = local.filter(|local| local.declares(&declared));
         let user = own
             .map(|local| local.user.clone())
             .ok_or("exec is made for workloads of the node's own files and units: use httpGet, tcpSocket or grpc")?;

@@ -43,20 +43,23 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Makes the task. Pods of the host's network, or with a published port, are reached at `node_ip`, and move
-    /// when it changes. `told`: what this host itself says of them, and the bus on which commands are run.
+    /// Makes the task. Pods of the host's network, or with a published port, are reached at `node_ip`. `told`: what this
+    /// host itself says of them, and the bus on which commands are run.
     #[must_use]
-    pub fn new(
-        shared: Arc<Shared>,
-        book: Arc<Book>,
-        node_ip: watch::Receiver<IpAddr>,
-        (told, bus): (Told, Bus),
-    ) -> Self {
+    pub fn new(shared: Arc<Shared>, book: Arc<Book>, node_ip: IpAddr, (told, bus): (Told, Bus)) -> Self {
+        let node_ip = watch::channel(node_ip).1;
         let tools = Tools { book, runner: Arc::new(Runner::new(bus)) };
         // The saved view has the address of the previous run, in case it changed while the agent was stopped.
         let saved = shared.look(registered_addresses).first().copied();
         let addresses = NodeAddresses::new(saved.unwrap_or_else(|| *node_ip.borrow()));
         Self { shared, tools, node_ip, addresses, told, locals: Arc::default(), watched: BTreeMap::new() }
+    }
+
+    /// Moves the pods at the node's address when that address changes.
+    #[must_use]
+    pub fn following(mut self, node_ip: watch::Receiver<IpAddr>) -> Self {
+        self.node_ip = node_ip;
+        self
     }
 
     /// Runs until cancelled; inside a network namespace if one is given.
@@ -195,7 +198,8 @@ mod tests {
         let (shared, book) = (Arc::new(Shared::new(view, Default::default())), Arc::new(Book::default()));
         let (address, node_ip) = watch::channel(IpAddr::from([192, 0, 2, 2]));
         let told = watch::channel(Some(Arc::default())).1;
-        let probes = Probes::new(shared, book.clone(), node_ip, (told, Bus::Off));
+        let first = *node_ip.borrow();
+        let probes = Probes::new(shared, book.clone(), first, (told, Bus::Off)).following(node_ip);
         let running = tokio::spawn(probes.run(None, CancellationToken::new()));
         assert_eq!(next_address(&book).await, "192.0.2.2");
         address.send_replace([192, 0, 2, 3].into());

@@ -48,7 +48,7 @@ impl Face {
         let startup_probes =
             startup_probes(pod).into_iter().map(|one| (one.container.name.clone(), one.probe)).collect();
         // Whether it is held is no part of it: that comes and goes.
-        let local = local.filter(|local| !local.commands.is_empty());
+        let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
         let local = local.map(|local| Local { held: None, ..local.clone() });
         Self { uid: metadata.uid, spec, startup_probes, target, run, local }
     }

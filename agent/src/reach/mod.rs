@@ -10,6 +10,9 @@ pub mod dns;
 pub mod judge;
 pub mod plan;
 
+#[doc(hidden)]
+pub use crate::compat::answer;
+
 use crate::inspect::Inspect;
 use crate::kernel::linux::in_namespace;
 use crate::plan::service::Protocol;
@@ -28,7 +31,7 @@ const STALLED: &str = "listens but accepts no connections: its process hangs, or
 ///
 /// # Errors
 /// What kept it from trying anything.
-pub fn answer(
+pub fn test(
     (attempts, left_out): (Vec<Attempt>, u32),
     node_ips: &[IpAddr],
     inspect: &dyn Inspect,

@@ -32,7 +32,7 @@ pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Ve
         let fix = format!("-p 8080:{port}, or --network host");
         return Err(format!("label fairlead.io/port: {port} is not published on an address of the host: {fix}"));
     }
-    let addresses = wanted.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.address);
+    let addresses = wanted.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.ip());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
     let at_node = [None, Some(Family::V4), Some(Family::V6)].map(Location::Node);
     let specific = addresses.iter().copied().filter(|address| !address.is_unspecified()).map(Location::Address);
@@ -49,7 +49,7 @@ pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Ve
 
 /// Returns the pod's ports at an address from the container's labels, if the container publishes them on that address.
 pub fn register_at(published: &[Published], named: &[Port], address: IpAddr) -> Option<Vec<Port>> {
-    published.iter().find(|binding| binding.address == address)?;
+    published.iter().find(|binding| binding.ip() == address)?;
     ports_at(published, &wanted(published, named), Location::Address(address))
 }
 
@@ -57,18 +57,20 @@ fn wanted(published: &[Published], named: &[Port]) -> Vec<Port> {
     if !named.is_empty() {
         return named.to_vec();
     }
-    let all: BTreeSet<_> = reachable(published).map(|binding| (binding.inside, binding.protocol.clone())).collect();
+    let all: BTreeSet<_> =
+        reachable(published).map(|binding| (binding.inside, binding.protocol.to_ascii_uppercase())).collect();
     all.into_iter().map(|(port, protocol)| Port { port, protocol, ..Port::default() }).collect()
 }
 
 /// The bindings that other hosts can reach.
 fn reachable(published: &[Published]) -> impl Iterator<Item = &Published> {
-    published.iter().filter(|binding| !binding.address.is_loopback() && binding.outside != 0)
+    published.iter().filter(|binding| !binding.ip().is_loopback() && binding.outside != 0)
 }
 
 fn bindings<'a>(published: &'a [Published], port: &'a Port) -> impl Iterator<Item = &'a Published> {
     let protocol = if port.protocol.is_empty() { "TCP" } else { &port.protocol };
-    reachable(published).filter(move |binding| binding.inside == port.port && binding.protocol == protocol)
+    reachable(published)
+        .filter(move |binding| binding.inside == port.port && binding.protocol.eq_ignore_ascii_case(protocol))
 }
 
 /// Returns the ports with their host ports, if all are published at the location. Of several host ports, the lowest is used.
@@ -76,7 +78,7 @@ fn ports_at(published: &[Published], wanted: &[Port], location: Location) -> Opt
     let host_port = |port: &Port| {
         let on = |family: Family, address: Option<IpAddr>| -> BTreeSet<u16> {
             let covers = |ip: IpAddr| Some(ip) == address || (ip.is_unspecified() && Family::of(ip) == family);
-            bindings(published, port).filter(|binding| covers(binding.address)).map(|binding| binding.outside).collect()
+            bindings(published, port).filter(|binding| covers(binding.ip())).map(|binding| binding.outside).collect()
         };
         let (host_ports, host_ip) = match location {
             Location::Node(None) => (&on(Family::V4, None) & &on(Family::V6, None), None),
@@ -91,10 +93,10 @@ fn ports_at(published: &[Published], wanted: &[Port], location: Location) -> Opt
 /// Returns each binding with the container address of its family that it leads to.
 pub fn forwarded(container: &Container) -> impl Iterator<Item = PublishedPort> {
     reachable(&container.published).filter(|_| !container.host_network).filter_map(|binding| {
-        let ip = container.addresses.iter().find(|ip| Family::of(**ip) == Family::of(binding.address))?;
+        let ip = container.addresses.iter().find(|ip| Family::of(**ip) == Family::of(binding.ip()))?;
         Some(PublishedPort {
-            protocol: Protocol::from_kubernetes(&binding.protocol)?,
-            host_address: Some(binding.address).filter(|address| !address.is_unspecified()),
+            protocol: Protocol::from_kubernetes(&binding.protocol.to_ascii_uppercase())?,
+            host_address: Some(binding.ip()).filter(|address| !address.is_unspecified()),
             host_port: binding.outside,
             container: SocketAddr::new(*ip, binding.inside),
         })
@@ -114,7 +116,7 @@ mod tests {
                 inside: inside.parse().unwrap(),
                 protocol: "TCP".into(),
                 outside: host.port(),
-                address: host.ip(),
+                address: host.ip().to_string(),
             }
         };
         text.split(' ').map(binding).collect()

@@ -1,5 +1,8 @@
 //! A container with labels, as a workload. Pure: what podman's and docker's API says of it, and what follows from that.
 
+#[doc(hidden)]
+pub use crate::compat::workload;
+
 use crate::workload::bindings::{self, Location};
 use crate::workload::desired::{State, Workload};
 use crate::workload::form::{Form, Short};
@@ -44,16 +47,24 @@ pub struct Container {
 }
 
 /// A published port.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Published {
     /// Within the container.
     pub inside: u16,
-    /// `TCP`, `UDP` or `SCTP`.
+    /// `TCP`, `UDP` or `SCTP`, in either case.
     pub protocol: String,
     /// On the host.
     pub outside: u16,
-    /// Address of the host; `0.0.0.0` and `::` mean every address of that family.
-    pub address: IpAddr,
+    /// Address of the host; `0.0.0.0` and `::` mean every address of that family, and empty means `0.0.0.0`.
+    pub address: String,
+}
+
+impl Published {
+    /// The address of the host.
+    #[must_use]
+    pub fn ip(&self) -> IpAddr {
+        self.address.parse().unwrap_or(IpAddr::from([0; 4]))
+    }
 }
 
 /// One of these labels makes a container a workload.
@@ -66,7 +77,7 @@ pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
 ///
 /// # Errors
 /// What is wrong with them, in one line.
-pub fn workload(container: &Container, origin: String) -> Result<Workload, String> {
+pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
     let mut short = Short::named(String::new());
     for (label, value) in &container.labels {
         let Some(key) = label.strip_prefix(PREFIX) else {
@@ -169,7 +180,7 @@ mod tests {
     }
 
     fn spec(container: &Container) -> Result<PodSpec, String> {
-        let workload = workload(container, container.name.clone())?;
+        let workload = to_workload(container, container.name.clone())?;
         let at = Place { node: "n1", source: Source::Podman, origin: &workload.origin, run: &workload.run };
         Ok(place(&workload.form, at)?.spec.unwrap())
     }
@@ -212,7 +223,7 @@ mod tests {
     fn a_port_published_on_one_address_is_registered_there() {
         for address in ["10.0.0.5", "fd00::5"] {
             let container = Container { published: vec![published(80, 8080, address)], ..web() };
-            let form = workload(&container, "web-1".into()).unwrap().form;
+            let form = to_workload(&container, "web-1".into()).unwrap().form;
             let pod = place(&form, Place { node: "n1", source: Source::Docker, origin: "web-1", run: "" }).unwrap();
             let spec = pod.spec.unwrap();
             let port = &spec.containers[0].ports[0];

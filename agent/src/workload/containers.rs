@@ -6,6 +6,9 @@
 
 mod responses;
 
+#[doc(hidden)]
+pub use crate::compat::run;
+
 pub use crate::workload::sockets::Sockets;
 
 use crate::plan::published::PublishedPort;
@@ -210,7 +213,7 @@ impl Engine {
         let (mut found, mut alive) = (Found::default(), BTreeSet::new());
         for one in self.workloads() {
             let origin = self.socket.origin(&one.name);
-            match container::workload(one, origin.clone()) {
+            match container::to_workload(one, origin.clone()) {
                 Ok(workload) => found.workloads.push(workload),
                 // Docker reports no ports for a container without a process, which is not a mistake in its labels.
                 Err(_) if !container::has_process(&one.status) => continue,
@@ -269,7 +272,7 @@ fn encoded(text: &str) -> String {
 }
 
 /// Reads containers until nobody listens any more.
-pub async fn run(socket: Socket, readings: mpsc::Sender<Reading>) {
+pub async fn follow(socket: Socket, readings: mpsc::Sender<Reading>) {
     let (source, api) = (socket.source, Api(socket.path.clone()));
     let mut engine =
         Engine { socket, api, info: EngineInfo::default(), known: BTreeMap::new(), stopping: BTreeMap::new() };

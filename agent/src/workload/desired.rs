@@ -4,6 +4,9 @@
 //! that of the first source counts, of files or units that with the first origin, and the others are named; containers of
 //! one engine are replicas instead; what can't be read or is wrong is *unknown*, which is never the same as gone.
 
+#[doc(hidden)]
+pub use crate::compat::desired;
+
 use crate::plan::Family;
 use crate::plan::published::PublishedPort;
 use crate::workload::form::{Form, Place, place};
@@ -312,7 +315,7 @@ fn bound(unit: &str, systemd: Option<&Word>, now_ms: u64) -> Result<Bound, Optio
 
 /// What should be on a node, of all that is known of it at a time. `owners` keeps the names of replicas stable.
 #[must_use]
-pub fn desired(words: &Words, node: &str, now_ms: u64, owners: &Owners) -> Desired {
+pub fn with_owners(words: &Words, node: &str, now_ms: u64, owners: &Owners) -> Desired {
     let mut desired = Desired::default();
     for (source, word) in words {
         if let Some((_, why)) = word.unreadable.as_ref().filter(|_| !word.off && word.is_waited_for(now_ms)) {

@@ -20,8 +20,10 @@ pub struct Local {
     pub run: String,
     /// The unit that it stands for, or is bound to.
     pub unit: Option<String>,
-    /// Commands that its containers' exec probes run, each with the container's name.
-    pub commands: BTreeSet<(String, Vec<String>)>,
+    /// Commands that its containers' exec readiness probes run, by the container's name.
+    pub commands: BTreeMap<String, Vec<String>>,
+    /// The same for startup probes.
+    pub startup_commands: BTreeMap<String, Vec<String>>,
     /// Who runs them; empty = nobody.
     pub user: String,
     /// It has no address of its own: the pod's is the node's, and moves with it.
@@ -35,13 +37,29 @@ pub struct Local {
 /// Returns the commands of a pod's startup and readiness probes, each with its container's name.
 #[must_use]
 pub fn commands(pod: &Pod) -> BTreeSet<(String, Vec<String>)> {
-    let command = |container: &Container, probe: &Probe| Some((container.name.clone(), probe.exec.clone()?.command));
+    readiness_commands(pod).chain(startup_commands(pod)).collect()
+}
+
+fn readiness_commands(pod: &Pod) -> impl Iterator<Item = (String, Vec<String>)> {
     let containers = pod.spec.iter().flat_map(|spec| spec.containers.iter().chain(&spec.init_containers));
-    let readiness = containers.filter_map(|container| command(container, container.readiness_probe.as_ref()?));
-    readiness.chain(startup_probes(pod).iter().filter_map(|one| command(one.container, &one.probe))).collect()
+    containers.filter_map(|container| command(container, container.readiness_probe.as_ref()?))
+}
+
+fn startup_commands(pod: &Pod) -> Vec<(String, Vec<String>)> {
+    startup_probes(pod).iter().filter_map(|one| command(one.container, &one.probe)).collect()
+}
+
+fn command(container: &Container, probe: &Probe) -> Option<(String, Vec<String>)> {
+    Some((container.name.clone(), probe.exec.clone()?.command))
 }
 
 impl Local {
+    /// True if the host declares this command for a probe of this container.
+    #[must_use]
+    pub fn declares(&self, (container, command): &(String, Vec<String>)) -> bool {
+        [&self.commands, &self.startup_commands].iter().any(|commands| commands.get(container) == Some(command))
+    }
+
     fn of(wanted: &Wanted) -> Self {
         let held = match &wanted.state {
             State::Running(held) => held.clone(),
@@ -52,7 +70,8 @@ impl Local {
             held,
             run: wanted.run.clone(),
             unit: wanted.unit.clone(),
-            commands: commands(&wanted.pod),
+            commands: readiness_commands(&wanted.pod).collect(),
+            startup_commands: startup_commands(&wanted.pod).into_iter().collect(),
             user: wanted.user.clone(),
             at_node: wanted.pod.status.as_ref().is_none_or(|status| status.pod_ip.is_empty()),
             family: wanted.family,

@@ -23,7 +23,7 @@ mod write;
 
 use crate::plan::published::PublishedPort;
 use crate::shared::Shared;
-use desired::{Desired, Found, PATIENCE_MS, Word, Words, desired};
+use desired::{Desired, Found, PATIENCE_MS, Word, Words};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
@@ -161,7 +161,7 @@ impl Workloads {
             sources.spawn(units::run(self.settings.systemd.clone(), self.named.subscribe(), readings.clone()));
         }
         for socket in self.engines.sockets() {
-            sources.spawn(containers::run(socket.clone(), readings.clone()));
+            sources.spawn(containers::follow(socket.clone(), readings.clone()));
         }
         drop(readings);
         let mut view = self.links.shared.subscribe_own();
@@ -221,7 +221,8 @@ impl Workloads {
         }
         self.links.published.send_if_modified(|published| self.engines.update_published(published, now));
         self.words.extend(sockets::ENGINES.map(|source| (source, self.engines.merged(source, now))));
-        self.desired = desired(&self.words, &self.links.node, now, owners.as_ref().unwrap_or(&Owners::default()));
+        self.desired =
+            desired::with_owners(&self.words, &self.links.node, now, owners.as_ref().unwrap_or(&Owners::default()));
         let words = || self.words.values().chain(self.engines.words());
         if !words().any(Word::is_awaited) {
             self.links.locals.send_replace(Some(Arc::new(local::locals(&self.desired))));

@@ -156,7 +156,6 @@ mod tests {
     use super::*;
     use crate::plan::service::Protocol;
     use crate::workload::desired::{Absent, PATIENCE_MS, desired};
-    use crate::workload::replicas::Owners;
 
     const ROOTFUL: &str = "/nonexistent/podman.sock";
     const ROOTLESS: &str = "/nonexistent/1000/podman.sock";
@@ -194,7 +193,7 @@ mod tests {
         engines.word_mut(Source::Podman, ROOTLESS).unwrap().take(Err("no socket".into()), 0);
         let at = |now| {
             let words = [(Source::Podman, engines.merged(Source::Podman, now))].into();
-            let desired = desired(&words, "n1", now, &Owners::default());
+            let desired = desired(&words, "n1", now);
             assert_eq!(desired.problems[0].to_string(), "podman: can't be read: no socket");
             ["web".to_owned(), format!("web@{ROOTLESS}")].map(|origin| desired.absent(Source::Podman, &origin))
         };

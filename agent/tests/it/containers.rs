@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use fairlead_agent::workload::Reading;
-use fairlead_agent::workload::containers::run;
+use fairlead_agent::workload::containers::follow as run;
 use fairlead_agent::workload::desired::{Found, State, Workload};
 use fairlead_agent::workload::sockets::Socket;
 use fairlead_proto::model::workload::Source;

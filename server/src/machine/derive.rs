@@ -29,13 +29,21 @@ pub struct Rules {
     pub host_ips: bool,
 }
 
+impl From<Stack> for Rules {
+    /// The rules before machine version 9.
+    fn from(stack: Stack) -> Self {
+        Self { stack, host_ips: false }
+    }
+}
+
 /// The whole record of a service: metadata has name, namespace and labels only.
 pub fn derive<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,
     nodes: impl Fn(&str) -> Option<&'a Node>,
-    rules: Rules,
+    rules: impl Into<Rules>,
 ) -> Endpoints {
+    let rules = rules.into();
     let of_pod = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
     record(service, pods.flat_map(of_pod).collect(), rules.stack)
 }
@@ -73,7 +81,8 @@ pub fn selects(service: &Service, pod: &Pod) -> bool {
 
 /// What a pod contributes to a service; `node` is the pod's node if that exists.
 #[must_use]
-pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: Rules) -> Vec<Endpoint> {
+pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl Into<Rules>) -> Vec<Endpoint> {
+    let rules = rules.into();
     let stack = rules.stack;
     let Some(spec) = &service.spec else {
         return Vec::new();

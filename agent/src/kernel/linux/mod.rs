@@ -11,6 +11,9 @@ mod save;
 pub mod sysctl;
 mod wire;
 
+#[doc(hidden)]
+pub use crate::compat::is_switched_on;
+
 pub use conntrack::{Asked, answering};
 pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Finding, Ipvs, preflight};

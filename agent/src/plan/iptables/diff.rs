@@ -188,7 +188,9 @@ impl<'a> Wanted<'a> {
         wanted.chains = fixed(space, &desired.facts);
         wanted.jumps = jumps(space, &desired.facts);
         for shared in Shared::ALL.into_iter().filter(|shared| shared.table() == space.table) {
-            wanted.entries.insert(shared.chain(names), (BTreeSet::new(), shared.tail(&desired.facts, space.family)));
+            wanted
+                .entries
+                .insert(shared.chain(names), (BTreeSet::new(), shared.node_tail(&desired.facts, space.family)));
         }
         for rules in desired.services.values().map(|rules| rules.family(space.family)) {
             if space.table == Table::Nat {

@@ -64,16 +64,22 @@ impl Shared {
         }
     }
 
-    /// Rules that stay behind all entries.
+    /// Rules that stay behind all entries on a node.
     #[must_use]
-    pub fn tail(self, facts: &NodeFacts, family: Family) -> Vec<Rule> {
-        let names = &facts.names;
+    pub fn node_tail(self, facts: &NodeFacts, family: Family) -> Vec<Rule> {
+        let tail = self.tail(&facts.names, family);
+        if self != Self::ClusterIps {
+            return tail;
+        }
+        let within = |net, rule: &Rule| Rule { destination: Some(Net { negated: false, net }), ..rule.clone() };
+        facts.exclusive_ranges(family).flat_map(|net| tail.iter().map(move |rule| within(net, rule))).collect()
+    }
+
+    /// The same, before they are limited to the ranges that the host does not use.
+    #[must_use]
+    pub fn tail(self, names: &Names, family: Family) -> Vec<Rule> {
         if self == Self::ClusterIps {
-            let unallocated = |net| Rule {
-                destination: Some(Net { negated: false, net }),
-                ..Rule::commented("no service has this address")
-            };
-            return facts.exclusive_ranges(family).map(|net| unallocated(net).to(Target::Drop)).collect();
+            return vec![Rule::commented("no service has this address").to(Target::Drop)];
         }
         if self != Self::Services {
             return Vec::new();

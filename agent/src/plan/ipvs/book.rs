@@ -197,7 +197,7 @@ impl Askers {
 
 /// The route that makes an address local.
 #[must_use]
-pub fn route((set, element): (Set, Element)) -> Option<IpNet> {
+pub fn route((set, element): (Set, Element), _facts: &NodeFacts) -> Option<IpNet> {
     matches!(set, Set::ClusterIps | Set::Addresses).then(|| IpNet::from(element.ip()))
 }
 
@@ -208,7 +208,7 @@ pub fn source(family: Family, facts: &NodeFacts) -> Option<IpAddr> {
 }
 
 fn shared_ops((set, element): (Set, Element), (facts, needed): (&NodeFacts, bool), ops: &mut Vec<Op>) {
-    let route = route((set, element));
+    let route = route((set, element), facts);
     let source = source(element.family(), facts);
     if needed {
         ops.push(Op::Put { set, element, mark: 0 });

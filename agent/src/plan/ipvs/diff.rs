@@ -25,7 +25,7 @@ pub fn wanted(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<Virtual>) -> Obje
     }
     let taken = taken(foreign, book);
     for (set, element) in book.shared().filter(|one| !taken.contains(one)) {
-        objects.routes.extend(route((set, element)).map(|net| (net, source(element.family(), facts))));
+        objects.routes.extend(route((set, element), facts).map(|net| (net, source(element.family(), facts))));
         objects.put(set, element, 0);
     }
     for (key, frontend) in book.frontends() {

@@ -166,7 +166,10 @@ impl ListedPort {
             self.ip.parse().into_iter().collect()
         };
         let (inside, outside, protocol) = (self.private_port, self.public_port, self.r#type.to_ascii_uppercase());
-        hosts.into_iter().map(|address| Published { inside, outside, protocol: protocol.clone(), address }).collect()
+        hosts
+            .iter()
+            .map(|ip| Published { inside, outside, protocol: protocol.clone(), address: ip.to_string() })
+            .collect()
     }
 }
 

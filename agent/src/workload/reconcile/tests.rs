@@ -11,7 +11,7 @@ use proptest::prelude::*;
 const NODE: &str = "n1";
 
 fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
-    crate::workload::desired::desired(words, node, now_ms, &Owners::default())
+    crate::workload::desired::with_owners(words, node, now_ms, &Owners::default())
 }
 
 /// Pods of the node, as the servers have them.
@@ -308,7 +308,7 @@ fn converge(servers: &mut Servers, containers: &[(String, State)]) -> BTreeMap<S
     words.get_mut(&Source::Docker).unwrap().found.as_mut().unwrap().alive = Some(alive.collect());
     for round in 0..2 {
         let owners = Owners::new(&servers.pods, NODE, &Desired::default());
-        let desired = crate::workload::desired::desired(&words, NODE, 0, &owners);
+        let desired = crate::workload::desired::with_owners(&words, NODE, 0, &owners);
         let plan = reconcile(&desired, &servers.pods, (NODE, &servers.pods.values().map(uid).collect()));
         assert!(desired.problems.is_empty() && (round == 0 || plan.ops.is_empty()), "{desired:?} {plan:?}");
         servers.execute(&plan);
@@ -351,7 +351,7 @@ fn replicas_keep_their_names_before_the_view_has_their_pods() {
         |origins: &[&str]| of(Source::Podman, origins.iter().map(|one| workload("web", one, "v1", 80)).collect());
     let first = desired(&replicas(&["b"]), NODE, 0);
     let owners = Owners::new(&BTreeMap::new(), NODE, &first);
-    let second = crate::workload::desired::desired(&replicas(&["a", "b"]), NODE, 0, &owners);
+    let second = crate::workload::desired::with_owners(&replicas(&["a", "b"]), NODE, 0, &owners);
     assert_eq!((second.pods.len(), second.pods[&NamespacedName::new("default", "web-n1")].origin.as_str()), (2, "b"));
 }
 
@@ -363,7 +363,7 @@ fn a_replica_does_not_take_the_name_of_one_whose_state_is_unknown() {
     let found = Found { workloads, unknown: ["b".to_owned()].into(), ..Found::default() };
     let words = [(Source::Docker, Word { found: Some(found), ..Word::default() })].into();
     let owners = Owners::new(&servers.pods, NODE, &Desired::default());
-    let desired = crate::workload::desired::desired(&words, NODE, 0, &owners);
+    let desired = crate::workload::desired::with_owners(&words, NODE, 0, &owners);
     let plan = reconcile(&desired, &servers.pods, (NODE, &BTreeSet::new()));
     assert!(matches!(&plan.ops[..], [(_, Op::Create(_))]), "{plan:?}");
 }

@@ -37,7 +37,7 @@ const DESTROY_TRIES: u32 = 20;
 
 /// IPVS.
 pub struct Ipvs {
-    namespace: Option<PathBuf>,
+    pub(crate) namespace: Option<PathBuf>,
     sockets: Mutex<Option<Sockets>>,
     rules: Arc<Rules>,
     forgetter: Forgetter,

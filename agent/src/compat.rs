@@ -1,0 +1,80 @@
+//! Functions of release 0.1.0 that the agent no longer calls. They keep their paths and signatures for other programs.
+
+use crate::inspect::Inspect;
+use crate::kernel::KernelError;
+use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
+use crate::reach::plan::Attempt;
+use crate::workload::container::{self, Container};
+use crate::workload::desired::{self, Desired, Words, Workload};
+use crate::workload::replicas::Owners;
+use crate::workload::sockets::{Engines, Socket, Sockets};
+use crate::workload::{Reading, containers};
+use fairlead_proto::model::workload::Source;
+use fairlead_proto::v1::ReachAnswer;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use tokio::sync::mpsc;
+
+/// [`sysctl::is_on`] in a network namespace.
+#[must_use]
+pub fn is_switched_on(namespace: Option<&Path>, path: &str) -> bool {
+    in_namespace(namespace, || sysctl::is_on(path)).unwrap_or(false)
+}
+
+/// [`crate::reach::test`] without the check for stalled listeners.
+///
+/// # Errors
+/// As that function.
+pub fn answer(
+    planned: (Vec<Attempt>, u32),
+    inspect: &dyn Inspect,
+    namespace: Option<&Path>,
+) -> Result<ReachAnswer, String> {
+    crate::reach::test(planned, &[], inspect, namespace)
+}
+
+/// [`container::to_workload`] for an engine's first socket.
+///
+/// # Errors
+/// As that function.
+pub fn workload(container: &Container) -> Result<Workload, String> {
+    container::to_workload(container, container.name.clone())
+}
+
+/// [`desired::with_owners`] without earlier owners.
+#[must_use]
+pub fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
+    desired::with_owners(words, node, now_ms, &Owners::default())
+}
+
+/// [`containers::follow`] for an engine's first socket.
+pub async fn run((source, path): (Source, PathBuf), readings: mpsc::Sender<Reading>) {
+    containers::follow(Socket { source, path, scope: String::new() }, readings).await;
+}
+
+impl Sockets {
+    /// The first socket of each engine.
+    ///
+    /// # Errors
+    /// As [`Engines::new`].
+    #[doc(hidden)]
+    pub fn engines(&self) -> Result<BTreeMap<Source, PathBuf>, String> {
+        let engines = Engines::new(self)?;
+        let first = engines.sockets().filter(|socket| socket.scope.is_empty());
+        Ok(first.map(|socket| (socket.source, socket.path.clone())).collect())
+    }
+}
+
+impl Ipvs {
+    /// The node's addresses, except loopback and link-local ones.
+    ///
+    /// # Errors
+    /// They cannot be read.
+    #[doc(hidden)]
+    pub fn addresses(&self) -> Result<Vec<IpAddr>, KernelError> {
+        let read = in_namespace(self.namespace.as_deref(), || RouteSocket::open()?.read())?;
+        let network = read.map_err(|source| KernelError::Netlink { what: "listing addresses".to_owned(), source })?;
+        Ok(network.addresses.iter().map(|address| address.net.addr()).collect())
+    }
+}
