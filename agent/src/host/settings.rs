@@ -85,7 +85,7 @@ impl Needs<'_> {
         conditions::route(missing, error.as_ref())
     }
 
-    /// Conntrack does not translate a segment that it considers invalid. Whoever receives that segment answers with a reset,
+    /// Conntrack does not translate a segment that it considers invalid. The host that receives it answers with a reset,
     /// which ends the connection. A rule could drop it, but cannot tell it from other programs' invalid packets.
     fn conntrack(&self, record: &mut Record) -> HostCondition {
         let is_strict = || sysctl::read(CONNTRACK_LIBERAL) == Some(0);

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// How many times as long it is for a kernel that tells of changes by others: what it didn't tell is our fault or its.
 const TOLD: u32 = 20;
-/// From a change by somebody else to the reading that names it: others of the same hand may follow.
+/// Delay between a foreign change and the next reading, since more changes often follow.
 const NOTICE_AFTER: Duration = Duration::from_millis(200);
 /// Ops remembered during an audit; an audit overtaken by more is thrown away.
 const OVERTAKEN: usize = 100_000;
@@ -46,7 +46,7 @@ impl<P: Plane> Reconcile<P> {
         if self.hears { self.audit_every * TOLD } else { self.audit_every }
     }
 
-    /// Somebody else changed the kernel: it is read soon.
+    /// Schedules an early reading after a foreign change.
     pub(super) fn notice(&mut self) {
         self.noticed = true;
         self.audit_at = self.audit_at.min(Instant::now() + NOTICE_AFTER).max(self.rest_until);

@@ -17,8 +17,8 @@ pub const MACHINE_VERSION: u32 = 9;
 /// pods follow their node's address, a port's `hostIP` selects its `hostPort`, and host ports can be dual-stack.
 pub const HOST_NETWORKS: u32 = 9;
 
-/// The machine version that a command needs. Whoever adds a command, or a field to what a command carries, raises
-/// [`MACHINE_VERSION`] and says so here.
+/// The machine version that a command needs. A new command, or a new field in one, requires raising [`MACHINE_VERSION`]
+/// and a case here.
 #[must_use]
 pub fn needed(command: &command::Kind) -> u32 {
     match command {

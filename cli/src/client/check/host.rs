@@ -189,8 +189,21 @@ fn privileges(host: &Host) -> Vec<Finding> {
 /// Modules by the plane that needs them.
 pub const MODULES: [(&str, &[&str]); 3] = [
     ("nftables", &["nf_tables", "nf_conntrack", "nft_numgen", "nft_nat", "nft_masq", "nft_reject"]),
-    ("ipvs", &["ip_vs", "ip_vs_rr", "ip_vs_wrr", "ip_set", "ip_set_hash_ipport", "xt_set", "dummy"]),
-    ("iptables", &["ip_tables", "nf_conntrack", "xt_statistic", "xt_recent", "xt_comment"]),
+    (
+        "ipvs",
+        &[
+            "ip_vs",
+            "ip_vs_rr",
+            "ip_vs_wrr",
+            "ip_set",
+            "ip_set_hash_ipport",
+            "xt_set",
+            "xt_ipvs",
+            "xt_connmark",
+            "dummy",
+        ],
+    ),
+    ("iptables", &["ip_tables", "nf_conntrack", "xt_statistic", "xt_recent", "xt_comment", "xt_connmark"]),
 ];
 
 fn data_plane(host: &Host) -> Vec<Finding> {
