@@ -1,5 +1,7 @@
-//! The definitions of Kubernetes' objects, as its client library has them with every field's documentation, for
-//! `src/kube/openapi`. Made here and not in the program: the library's schemas would triple the time that it takes to build.
+//! Generates the OpenAPI definitions of Kubernetes objects, including field documentation, from `k8s-openapi`.
+//!
+//! The REST API's OpenAPI module embeds the result. It is generated here because compiling the library's schemas into
+//! the server would triple the build time.
 
 use k8s_openapi::api::authentication::v1::SelfSubjectReview;
 use k8s_openapi::api::authorization::v1::{SelfSubjectAccessReview, SelfSubjectRulesReview};
@@ -14,15 +16,15 @@ use std::{env, fs};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=build.rs");
-    let settings = SchemaSettings::draft07().with(|one| one.definitions_path = "/definitions".into());
+    let settings = SchemaSettings::draft07().with(|settings| settings.definitions_path = "/definitions".into());
     let mut generator = settings.into_generator();
-    macro_rules! each {
+    macro_rules! add_schemas {
         ($($kind:ty),*) => { $( generator.subschema_for::<$kind>(); )* };
     }
-    each!(Endpoints, Event, Namespace, Node, Pod, Service, EndpointSlice, Lease, IPAddress, ServiceCIDR);
-    each!(SelfSubjectAccessReview, SelfSubjectRulesReview, SelfSubjectReview, DeleteOptions, ListMeta, Patch, Status);
+    add_schemas!(Endpoints, Event, Namespace, Node, Pod, Service, EndpointSlice, Lease, IPAddress, ServiceCIDR);
+    add_schemas!(SelfSubjectAccessReview, SelfSubjectRulesReview, SelfSubjectReview, DeleteOptions, ListMeta, Patch, Status);
     let mut all: Vec<_> = generator.take_definitions(true).into_iter().collect();
-    all.sort_by(|(one, _), (other, _)| one.cmp(other));
+    all.sort_by(|(left, _), (right, _)| left.cmp(right));
     let all: serde_json::Map<String, serde_json::Value> = all.into_iter().collect();
     let out = PathBuf::from(env::var("OUT_DIR")?);
     Ok(fs::write(out.join("definitions.json"), serde_json::to_vec(&all)?)?)

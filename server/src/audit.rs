@@ -1,7 +1,7 @@
-//! The audit log: who changed what, or was not let, one JSON object a line, written before the answer goes out.
+//! The audit log: one JSON object per line for each accepted or rejected change, written before the response is sent.
 //!
-//! Append only; at a size the file is put aside, and the oldest of those is removed. If somebody else puts it aside, a new one is
-//! made. A line that can't be written is counted and raises an alarm, and doesn't stop the cluster from being used.
+//! The file is append-only. It is rotated at a size limit, and the oldest rotated file is deleted. If an external tool
+//! moves the file, a new one is created. A failed write is counted and raises an alarm, but does not fail the request.
 
 use crate::controller::lease::Alarms;
 use crate::pki::Identity;
@@ -14,16 +14,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tonic::Status;
 
-/// Bytes after which the file is put aside.
+/// File size in bytes at which the log is rotated.
 const MOST: u64 = 64 << 20;
-/// Files that were put aside and are kept.
+/// Number of rotated files to retain.
 const KEPT: u32 = 4;
 
-/// The log of one server.
+/// The audit log of one server.
 pub struct Audit {
     path: PathBuf,
     open: Mutex<Open>,
-    /// This member's name and its alarms, once there are some.
+    /// This member's name and alarms, set by [`Self::set_alarms`].
     alarms: OnceLock<(String, Arc<Alarms>)>,
 }
 
@@ -34,41 +34,41 @@ struct Open {
     failed: bool,
 }
 
-/// What one line says.
+/// One line of the audit log.
 #[derive(Clone, Debug, Default)]
 pub struct Record<'a> {
-    /// Time, RFC 3339.
+    /// Time of the request, in RFC 3339 format.
     pub time: String,
-    /// Who.
+    /// The caller's identity.
     pub identity: Identity,
-    /// The RPC, `Service/Method`.
+    /// The RPC name, as `Service/Method`.
     pub rpc: &'a str,
-    /// What it is about, such as `services/default/web`.
+    /// The object that the request targets, such as `services/default/web`.
     pub object: &'a str,
-    /// "ok", or the refusal's code.
+    /// `ok`, or the gRPC code with which the request was rejected.
     pub outcome: &'a str,
-    /// Revision of the cluster after it; 0 = none.
+    /// The cluster revision after the change, or 0 if there is none.
     pub revision: u64,
-    /// Why it was refused.
+    /// The error message, if the request was rejected.
     pub message: &'a str,
 }
 
 impl Audit {
-    /// Opens it, or makes it.
+    /// Opens the audit log at `path`, creating it if necessary.
     ///
     /// # Errors
-    /// With its path.
+    /// Returns the I/O error, prefixed with the path.
     pub fn open(path: &Path) -> io::Result<Self> {
         let open = open(path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
         Ok(Self { path: path.to_owned(), open: Mutex::new(open), alarms: OnceLock::new() })
     }
 
-    /// Raises an alarm of this member from now on while nothing can be written.
+    /// Registers the [`Alarms`] in which `member` raises the `audit` alarm while the log cannot be written.
     pub fn alarm(&self, member: &str, alarms: Arc<Alarms>) {
         let _ = self.alarms.set((member.to_owned(), alarms));
     }
 
-    /// Writes a line.
+    /// Appends `record` to the log.
     pub fn write(&self, record: &Record<'_>) {
         let line = json!({
             "time": record.time,
@@ -89,19 +89,20 @@ impl Audit {
             Ok(()) => open.bytes += text.len() as u64,
             Err(error) => {
                 metrics::counter!("fairlead_api_audit_errors_total").increment(1);
-                tracing::error!(%error, path = %self.path.display(), "the audit log can't be written");
+                tracing::error!(%error, path = %self.path.display(), "failed to write the audit log");
             }
         }
         if let (true, Some((member, alarms))) = (failed != open.failed, self.alarms.get()) {
             open.failed = failed;
             let path = self.path.display();
             let said =
-                |error| format!("{member} can't write its audit log {path}: {error}; changes go on and are not noted");
+                |error| format!("{member} cannot write its audit log {path}: {error}; changes are still accepted but are not \
+                     audited");
             alarms.set("audit", written.err().map(said));
         }
     }
 
-    /// Writes what became of a change: its revision, or why it was refused.
+    /// Records the outcome of a change: its revision, or the reason it was rejected.
     pub fn write_outcome(&self, (identity, rpc): (&Identity, &str), object: &str, outcome: Result<u64, &Status>) {
         let code = outcome.err().map(|status| format!("{:?}", status.code()));
         self.write(&Record {
@@ -150,13 +151,13 @@ mod tests {
     use crate::pki::identity::Proof;
 
     #[test]
-    fn lines_are_json_and_old_ones_are_put_aside() {
+    fn writes_json_lines_and_rotates() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let audit = Audit::open(&path).unwrap();
         let identity =
             Identity::User { name: "ann".into(), groups: vec!["ops".into()], proof: Proof::Token("0123456789".into()) };
-        // No line can be forged by what somebody sends.
+        // A newline in caller-supplied text must not forge a second record.
         audit.write(&Record { identity, rpc: "Objects/Apply", object: "services/a/\"\nb", ..Record::default() });
         let text = std::fs::read_to_string(&path).unwrap();
         assert_eq!(text.lines().count(), 1);
@@ -172,14 +173,14 @@ mod tests {
         names.sort();
         assert_eq!(names, ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3", "audit.log.4"]);
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 1);
-        // As logrotate does.
+        // Move the file away, as logrotate does.
         std::fs::rename(&path, dir.path().join("aside")).unwrap();
         audit.write(&Record::default());
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), 1);
     }
 
     #[test]
-    fn an_audit_log_that_can_not_be_written_is_an_alarm() {
+    fn write_failure_raises_alarm() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         let (audit, alarms) = (Audit::open(&path).unwrap(), Arc::<Alarms>::default());
@@ -189,7 +190,7 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(&path).unwrap();
         audit.write(&Record::default());
-        assert!(alarms.list()[0].starts_with("n1 can't write its audit log"), "{:?}", alarms.list());
+        assert!(alarms.list()[0].starts_with("n1 cannot write its audit log"), "{:?}", alarms.list());
         std::fs::remove_dir(&path).unwrap();
         audit.write(&Record::default());
         assert!(alarms.list().is_empty());

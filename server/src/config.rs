@@ -1,4 +1,4 @@
-//! What a server is told at its start.
+//! Server configuration.
 
 use crate::dns;
 use crate::http::RenderMetrics;
@@ -15,70 +15,73 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// What a server is told.
+/// The settings with which a server starts.
 #[derive(Clone)]
 pub struct Config {
     /// Member name, unique in the cluster.
     pub name: String,
-    /// Where everything is stored.
+    /// Directory that holds all persistent data.
     pub data_dir: PathBuf,
-    /// gRPC for clients and agents.
+    /// Listen address of the gRPC API for clients and agents.
     pub listen_grpc: SocketAddr,
-    /// Raft.
+    /// Listen address for Raft and other traffic between members.
     pub listen_peer: SocketAddr,
-    /// HTTPS (`/livez` and `/readyz` for now, without TLS).
+    /// Listen address of the Kubernetes REST API, which also serves `/livez` and `/readyz`.
     pub listen_https: SocketAddr,
-    /// DNS, UDP and TCP.
+    /// Listen address for DNS, over both UDP and TCP.
     pub listen_dns: SocketAddr,
-    /// `/metrics`, `/livez`, `/readyz`.
+    /// Listen address for `/metrics`, `/sd/prometheus`, `/livez` and `/readyz`.
     pub listen_metrics: SocketAddr,
-    /// gRPC address told to the other members; `None` = `listen_grpc`, with this member's own peer host if unspecified.
+    /// The gRPC address advertised to other members. Defaults to `listen_grpc`, with the host of this member's peer
+    /// address in place of a wildcard.
     pub advertise_grpc: Option<String>,
-    /// Where pods reach Kubernetes' API of this server; `None` = `listen_https`, with the host of the gRPC address if unspecified.
+    /// The address at which pods reach this server's REST API. Defaults to `listen_https`, with the host of the gRPC
+    /// address in place of a wildcard.
     pub advertise_https: Option<SocketAddr>,
-    /// Members: name, host:peerport.
+    /// The initial members, as pairs of name and peer address (`host:port`).
     pub initial_cluster: Vec<(String, String)>,
-    /// Ranges of ClusterIPs of a new cluster.
+    /// The ClusterIP ranges of a new cluster.
     pub service_cidr: Cidrs,
-    /// NodePorts, inclusive.
+    /// The NodePort range, inclusive.
     pub node_ports: (u16, u16),
-    /// Ranges that `spec.externalIPs` may be of; none are allowed by default.
+    /// The ranges allowed in `spec.externalIPs`. Empty by default, which allows no address.
     pub external_ip_cidrs: Vec<IpNet>,
-    /// Zone that DNS answers for.
+    /// The DNS zone that the server is authoritative for.
     pub cluster_domain: String,
-    /// What DNS does without a quorum.
+    /// How DNS queries are answered without a quorum.
     pub dns_stale: dns::StalePolicy,
     /// Renders `/metrics`.
     pub render_metrics: RenderMetrics,
-    /// TLS on every port; `None` = plaintext.
+    /// TLS settings for every port, or `None` for plaintext.
     pub tls: Option<TlsConfig>,
-    /// A server of the cluster to join, host:port of its gRPC; `None` = it founds one, or has joined before.
+    /// The gRPC address (`host:port`) of a server in the cluster to join. `None` if this server bootstraps a cluster or
+    /// has already joined one.
     pub join: Option<String>,
-    /// When writes that need room are refused.
+    /// The storage quota and free-space limits beyond which writes that need more space are rejected.
     pub limits: Limits,
-    /// Backups by the clock.
+    /// The schedule for periodic backups, if any.
     pub backups: Option<Schedule>,
-    /// Told when listeners and storage are open.
+    /// Notified when listeners and storage are open.
     pub opened: Option<Arc<Notify>>,
     /// Examines this host's networks; `None` if Service traffic never reaches this host's network namespace.
     pub find_overlaps: Option<FindOverlaps>,
 }
 
-/// How a server comes by its certificates.
+/// Settings for obtaining and issuing certificates.
 #[derive(Clone, Debug)]
 pub struct TlsConfig {
-    /// Life of the certificates that it signs for members and nodes.
+    /// Lifetime of the certificates that this server signs for members and nodes.
     pub life: Duration,
-    /// Names and addresses at which clients find it, beside those it listens on.
+    /// DNS names and IP addresses for the server certificate, in addition to the listen addresses.
     pub names: Vec<String>,
-    /// A token, for a member that joins and has no certificates yet.
+    /// The join token of a joining member that has no certificates yet.
     pub token: Option<JoinToken>,
-    /// Who changed what; `None` = `audit.log` in the data directory.
+    /// Path of the audit log. Defaults to `audit.log` in the data directory.
     pub audit_log: Option<PathBuf>,
 }
 
 impl Config {
-    /// The settings, for whoever looks for what is wrong: without anything secret.
+    /// Returns the settings as JSON for diagnostics, with secrets redacted.
     #[must_use]
     pub fn shown(&self) -> Value {
         let cluster = self.initial_cluster.iter().map(|(name, peer)| format!("{name}={peer}"));

@@ -1,7 +1,7 @@
-//! What there is to be scraped: `/sd/prometheus` answers in the form of Prometheus' HTTP service discovery.
+//! Prometheus HTTP service discovery at `/sd/prometheus`.
 //!
-//! Every server answers for all members and agents. One whose address is not known is left out. An address that was
-//! known stays while its member or node belongs to the cluster: what is down has to be seen to be down.
+//! Every server lists all members and agents, except those whose address is unknown. A target's last known address is
+//! retained while it belongs to the cluster, so that Prometheus reports a failed target as down instead of dropping it.
 
 use crate::http::refused;
 use crate::machine::State;
@@ -17,25 +17,25 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Addresses by role and name.
+/// Last known metrics addresses, by role and name.
 type Addresses = BTreeMap<(&'static str, String), String>;
 
-/// Something with metrics.
+/// A process that Prometheus can scrape.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Target {
     /// `server` or `agent`.
     role: &'static str,
-    /// The member's or the node's name.
+    /// The name of the member or node.
     name: String,
-    /// The member's id, or the uid of the Node.
+    /// The member ID, or the UID of the Node.
     id: String,
-    /// host:port; empty = not known.
+    /// The metrics address as `host:port`, or empty if unknown.
     address: String,
 }
 
-/// Answers.
+/// Builds the service discovery response.
 pub struct Discovery {
-    /// How servers show their metrics.
+    /// The URL scheme of the servers' metrics endpoints.
     scheme: &'static str,
     consensus: Consensus,
     nodes: Arc<Nodes>,
@@ -43,7 +43,7 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// `scheme`: http or https, as the servers' metrics are shown.
+    /// Creates the handler state. `scheme` is the URL scheme of the servers' metrics endpoints: `http` or `https`.
     #[must_use]
     pub fn new(scheme: &'static str, consensus: Consensus, nodes: Arc<Nodes>) -> Self {
         Self { scheme, consensus, nodes, seen: Mutex::default() }
@@ -58,7 +58,7 @@ impl Discovery {
     }
 }
 
-/// `/sd/prometheus`, for whoever shows a certificate.
+/// Returns the router for `/sd/prometheus`, which requires a client certificate.
 pub fn router(discovery: Discovery) -> Router {
     let discovery = Arc::new(discovery);
     let answer = move |Extension(caller): Extension<Caller>| async move {
@@ -85,8 +85,8 @@ fn targets(state: &State, members: &[MemberStatus], agents: impl Iterator<Item =
     members.iter().map(server).chain(agents.map(agent)).collect()
 }
 
-/// Completes addresses that aren't known now from those that were, and drops the targets that have none. What belongs to
-/// the cluster no more is forgotten.
+/// Fills in unknown addresses from `last_known`, drops targets that still have none, and removes entries from
+/// `last_known` that no longer belong to the cluster.
 fn remember(targets: &mut Vec<Target>, seen: &mut Addresses) {
     let mut known = Addresses::new();
     for target in targets.iter_mut() {
@@ -102,7 +102,7 @@ fn remember(targets: &mut Vec<Target>, seen: &mut Addresses) {
     targets.retain(|target| !target.address.is_empty());
 }
 
-/// A group of its own for each: all have other labels. Agents show theirs in plaintext.
+/// Renders one target group per target, because their labels differ. Agents always serve metrics over plain HTTP.
 fn document(servers: &str, targets: &[Target]) -> Value {
     let group = |target: &Target| {
         let scheme = if target.role == "server" { servers } else { "http" };
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_known_stays_as_long_as_it_belongs_to_the_cluster() {
+    fn retains_last_known_address_while_target_is_in_cluster() {
         let mut seen = Addresses::new();
         let mut told = |targets: &[(&'static str, &str, &str)]| {
             let mut targets: Vec<Target> = targets.iter().map(|(role, name, at)| target(role, name, at)).collect();
@@ -136,18 +136,18 @@ mod tests {
             targets.into_iter().map(|target| format!("{} {} {}", target.role, target.name, target.address)).collect()
         };
         let none: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "")]);
-        assert_eq!(none, [""; 0], "unknown ones are left out");
+        assert_eq!(none, [""; 0], "targets without an address are omitted");
         let all: Vec<String> = told(&[("server", "n1", "a:1"), ("agent", "n1", "a:2"), ("agent", "n2", "")]);
         assert_eq!(all, ["server n1 a:1", "agent n1 a:2"]);
         let down: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "b:2")]);
-        assert_eq!(down, ["server n1 a:1", "agent n1 b:2"], "what is newer counts");
+        assert_eq!(down, ["server n1 a:1", "agent n1 b:2"], "a newer address replaces the cached one");
         assert_eq!(told(&[("agent", "n1", "")]), ["agent n1 b:2"]);
         let gone: Vec<String> = told(&[("server", "n1", ""), ("agent", "n1", "")]);
-        assert_eq!(gone, ["agent n1 b:2"], "a member that left and came back is told anew");
+        assert_eq!(gone, ["agent n1 b:2"], "a member that rejoins has no cached address");
     }
 
     #[test]
-    fn the_form_is_prometheus_one() {
+    fn renders_prometheus_http_sd_format() {
         assert_eq!(document("https", &[]), json!([]));
         let targets = [target("server", "n1", "10.0.0.11:7490"), target("agent", "w1", "10.0.0.21:7491")];
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Why a server does not start or ends.
+//! The server's top-level error type.
 
 use crate::dns;
 use crate::pki::keeper::PkiError;
@@ -7,46 +7,46 @@ use crate::tasks::Ended;
 use fairlead_proto::enroll::EnrollError;
 use std::net::SocketAddr;
 
-/// Why a server does not start or ends.
+/// An error that prevents a server from starting, or stops a running one.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// A listener can't be opened.
+    /// A listener could not be bound.
     #[error(
         "can't listen on {address} for {face}: {error}; is another process using the port? choose another with --listen-{face}"
     )]
     Listen {
-        /// Which face.
+        /// The listener's name as in its `--listen-*` flag, such as `grpc`.
         face: &'static str,
-        /// Its address.
+        /// The address that could not be bound.
         address: SocketAddr,
-        /// The system's error.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
-    /// The configuration contradicts itself.
+    /// The configuration is inconsistent.
     #[error("{0}")]
     Config(String),
-    /// Certificates.
+    /// Certificates could not be loaded or issued.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// No certificates for a token.
+    /// Enrolling with the cluster failed.
     #[error(transparent)]
     Enroll(#[from] EnrollError),
-    /// Joining.
-    #[error("can't join: {0}")]
+    /// The member cannot join a cluster with its current configuration or data directory.
+    #[error("cannot join the cluster: {0}")]
     Join(String),
-    /// The audit log.
-    #[error("the audit log can't be opened: {0}")]
+    /// The audit log could not be opened.
+    #[error("failed to open the audit log: {0}")]
     Audit(std::io::Error),
-    /// DNS can't be opened.
+    /// The DNS server could not be started.
     #[error(transparent)]
     Dns(#[from] dns::DnsError),
-    /// Consensus or storage.
+    /// Raft or storage failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// A task ended.
+    /// A background task ended unexpectedly.
     #[error(transparent)]
     Ended(#[from] Ended),
-    /// Reflection's descriptors.
-    #[error("reflection: {0}")]
+    /// The gRPC reflection service could not be built from its descriptors.
+    #[error("failed to set up gRPC reflection: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
 }

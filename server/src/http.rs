@@ -1,4 +1,4 @@
-//! Plain HTTP beside gRPC: `/metrics`, `/livez`, `/readyz`; `discover` adds `/sd/prometheus`.
+//! The HTTP server loop, and the `/metrics`, `/livez` and `/readyz` endpoints.
 
 use crate::pki::Identity;
 use crate::pki::listener::Caller;
@@ -22,41 +22,44 @@ use tokio_util::sync::CancellationToken;
 /// Renders the process's metrics in Prometheus' text format.
 pub type RenderMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
-/// A request's head must be there within this; a slow one holds nobody up for longer.
+/// Timeout for receiving request headers on the metrics port, and for any connection's graceful shutdown.
 const HEADERS_WITHIN: Duration = Duration::from_secs(10);
 
-/// What a port takes.
+/// Resource limits of an HTTP listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections at once; for whoever comes then, one that does nothing makes room.
+    /// Maximum number of open connections. At the limit, an idle connection is evicted to admit a new one.
     pub connections: usize,
-    /// Then a connection is closed, between two requests; `None`: it may stay.
+    /// Maximum connection lifetime, after which it is shut down gracefully. `None` means unlimited.
     pub life: Option<Duration>,
-    /// Requests of one connection at once.
+    /// Maximum number of concurrent HTTP/2 streams per connection.
     pub streams: u32,
-    /// A head must be there within this, also the next one of a connection that says nothing.
+    /// Timeout for receiving HTTP/1 request headers. It also limits the idle time between requests.
     pub head_within: Duration,
 }
 
 impl Limits {
-    /// A port that is looked at now and then.
+    /// Limits for the metrics port, which is scraped periodically.
     pub const SCRAPED: Self =
         Self { connections: 256, life: Some(Duration::from_secs(600)), streams: 32, head_within: HEADERS_WITHIN };
-    /// A port that clients work at, and watch.
+    /// Limits for the REST API port, which has many clients and long-lived watches.
     pub const SERVED: Self =
         Self { connections: 8_192, life: None, streams: 1_000, head_within: Duration::from_secs(90) };
 }
 
-/// A client that says nothing is asked after this whether it is there, and has as long to answer.
+/// Idle time after which a client is sent an HTTP/2 ping, and also the timeout for its reply.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
-/// Bytes of a request's head.
+/// Maximum size of an HTTP/1 connection's buffer in bytes, which limits the request headers.
 const MAX_BUFFER: usize = 64 * 1024;
+/// Maximum size of an HTTP/2 header list, in bytes.
 pub(crate) const MAX_HEADERS: u32 = 16 * 1024;
-/// A member that can't give a linearizable read within this is not ready.
+/// A member is not ready if it cannot complete a linearizable read within this time.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// `/livez` and `/readyz`: alive while storage works; ready while a quorum confirms reads and this member has its data, so
-/// that the next one may be restarted.
+/// Returns the router for `/livez`, `/healthz` and `/readyz`.
+///
+/// A member is live while its storage works. It is ready while it also has its data and a quorum confirms reads, which
+/// tells a rolling restart that it may proceed to the next member.
 pub fn health(consensus: Consensus) -> Router {
     Router::new()
         .route("/livez", get(livez))
@@ -65,7 +68,7 @@ pub fn health(consensus: Consensus) -> Router {
         .with_state(consensus)
 }
 
-/// `/metrics`, for whoever shows a certificate.
+/// Returns the router for `/metrics`, which requires a client certificate.
 pub fn metrics(render: RenderMetrics) -> Router {
     let answer = move |Extension(caller): Extension<Caller>| async move {
         match refused(&caller) {
@@ -76,16 +79,16 @@ pub fn metrics(render: RenderMetrics) -> Router {
     Router::new().route("/metrics", get(answer))
 }
 
-/// What somebody without a certificate is told instead.
+/// Returns a 401 response if the caller is anonymous.
 pub(crate) fn refused(caller: &Caller) -> Option<(StatusCode, &'static str)> {
     let is_nobody = caller.identity == Identity::Anonymous;
-    is_nobody.then_some((StatusCode::UNAUTHORIZED, "a certificate of the cluster is needed\n"))
+    is_nobody.then_some((StatusCode::UNAUTHORIZED, "a client certificate issued by this cluster is required\n"))
 }
 
-/// Serves until cancelled.
+/// Serves `router` on `listener` until cancelled.
 ///
 /// # Errors
-/// The listener's.
+/// Currently never fails: the listener retries failed accepts itself.
 pub async fn serve(
     mut listener: HttpListener,
     (router, limits): (Router, Limits),
@@ -129,12 +132,12 @@ pub async fn serve(
     }
 }
 
-/// What somebody asks of `/readyz` and `/livez`, as of Kubernetes' ones.
+/// The query parameters of `/readyz` and `/livez`, which match those of Kubernetes.
 #[derive(Debug, Default)]
 struct Asked {
-    /// Every check is listed.
+    /// Whether to list the result of every check.
     verbose: bool,
-    /// Checks that don't count.
+    /// Names of checks to ignore.
     exclude: Vec<String>,
 }
 
@@ -152,7 +155,7 @@ impl Asked {
     }
 }
 
-/// A check: its name, and what is wrong.
+/// The name of a health check, and its error message if it failed.
 type Check = (&'static str, Option<String>);
 
 async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
@@ -161,7 +164,7 @@ async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) ->
 
 async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
-    let returning = consensus.is_returning().then(|| "this member lost its data and gets it back".to_owned());
+    let returning = consensus.is_returning().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
     judged(
         "readyz",
         vec![storage(&consensus), ("data", returning), ("quorum", quorum)],
@@ -173,11 +176,11 @@ fn storage(consensus: &Consensus) -> Check {
     ("storage", consensus.failure().map(|failure| format!("storage failed: {failure}")))
 }
 
-/// The answer: 200 if nothing that counts is wrong. Pure.
+/// Builds the response of a health endpoint. The status is 200 if all checks that are not excluded passed.
 fn judged(what: &str, checks: Vec<Check>, asked: &Asked) -> (StatusCode, String) {
     let excluded = |name: &str| asked.exclude.iter().any(|one| one == name);
     let counts = |(name, _): &&Check| !excluded(name);
-    let wrong: Vec<&String> = checks.iter().filter(counts).filter_map(|(_, wrong)| wrong.as_ref()).collect();
+    let wrong: Vec<&String> = checks.iter().filter(counts).filter_map(|(_, error)| error.as_ref()).collect();
     let code = if wrong.is_empty() {
         StatusCode::OK
     } else if what == "livez" {
@@ -187,11 +190,11 @@ fn judged(what: &str, checks: Vec<Check>, asked: &Asked) -> (StatusCode, String)
     };
     let mut text = String::new();
     if asked.verbose {
-        for (name, wrong) in &checks {
-            match wrong {
+        for (name, error) in &checks {
+            match error {
                 _ if excluded(name) => text.push_str(&format!("[+]{name} excluded: ok\n")),
                 None => text.push_str(&format!("[+]{name} ok\n")),
-                Some(wrong) => text.push_str(&format!("[-]{name} failed: {wrong}\n")),
+                Some(error) => text.push_str(&format!("[-]{name} failed: {error}\n")),
             }
         }
         let passed = if wrong.is_empty() { "passed" } else { "failed" };
@@ -210,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_check_that_fails_is_named_and_can_be_left_out() {
+    fn failed_check_is_reported_and_can_be_excluded() {
         let checks = || vec![("storage", None), ("quorum", Some("nobody leads".to_owned()))];
         let asked = |verbose: bool, exclude: &str| {
             let query = format!("{}exclude={exclude}", if verbose { "verbose&" } else { "" });

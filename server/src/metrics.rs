@@ -1,7 +1,7 @@
-//! The server's metrics: their fixed names, and what they say. docs/metrics.md lists them for people; a test keeps the two, and
-//! what a running server shows, the same.
+//! The names and help texts of the server's metrics. A test checks that they match docs/metrics.md and the output of a
+//! running server.
 //!
-//! Counters and histograms are moved where things happen; gauges are read when somebody asks (`sample`).
+//! Counters and histograms are updated where the event occurs. Most gauges are set at scrape time by [`update_gauges`].
 
 use crate::controller::lease::ALARMS;
 use crate::machine::State;
@@ -13,74 +13,74 @@ use crate::upkeep::space::Limits;
 use fairlead_proto::metric::{Metric, counter, counters, gauge, histogram};
 use fairlead_proto::tls;
 
-/// Every metric of a server.
+/// All metrics that a server exports.
 pub const METRICS: &[Metric] = &[
-    gauge("fairlead_build_info", "1; its label says the version."),
-    gauge("fairlead_alarms", "Alarms in force, as this member knows them."),
-    gauge("fairlead_alarm_in_force", "1 if an alarm is in force, by its name."),
-    gauge("fairlead_certificate_expiry_timestamp_seconds", "When a certificate ends, by what it is for."),
-    gauge("fairlead_raft_is_leader", "1 if this member leads."),
-    gauge("fairlead_raft_has_leader", "1 if this member heard a leader within 3 s, or leads a majority."),
-    gauge("fairlead_raft_is_voter", "1 if this member votes, 0 if it is a learner or gets its data back."),
-    gauge("fairlead_raft_members", "Members, learners included."),
-    gauge("fairlead_raft_voters", "Members that vote."),
-    gauge("fairlead_raft_term", "Current term."),
-    gauge("fairlead_raft_last_log_index", "Index of the last log entry here."),
+    gauge("fairlead_build_info", "Always 1. The version label holds the Fairlead version."),
+    gauge("fairlead_alarms", "Number of active alarms known to this member."),
+    gauge("fairlead_alarm_in_force", "1 if the named alarm is active, otherwise 0."),
+    gauge("fairlead_certificate_expiry_timestamp_seconds", "Expiry time of a certificate as a Unix timestamp, by purpose."),
+    gauge("fairlead_raft_is_leader", "1 if this member is the leader."),
+    gauge("fairlead_raft_has_leader", "1 if this member heard from a leader within 3 s, or leads a quorum."),
+    gauge("fairlead_raft_is_voter", "1 if this member is a voter, 0 if it is a learner or is recovering lost data."),
+    gauge("fairlead_raft_members", "Number of members, including learners."),
+    gauge("fairlead_raft_voters", "Number of voting members."),
+    gauge("fairlead_raft_term", "Current Raft term."),
+    gauge("fairlead_raft_last_log_index", "Index of the last entry in this member's log."),
     gauge("fairlead_raft_applied_index", "Index of the last applied log entry."),
-    gauge("fairlead_raft_proposals", "Writes of this member's clients that are not decided yet."),
-    counter("fairlead_raft_leader_changes_total", "Times that this member learned of another leader, or of none."),
-    counter("fairlead_raft_suspicions_total", "Times that this member asked for votes because its leader had died."),
-    gauge("fairlead_state_revision", "Revision of the cluster, as applied here."),
-    gauge("fairlead_state_compacted_revision", "Changes at or below this revision are forgotten."),
-    gauge("fairlead_state_objects", "Objects."),
-    gauge("fairlead_state_bytes", "Encoded bytes of all objects: what the quota is on."),
-    gauge("fairlead_state_quota_bytes", "Bytes of objects that --quota-mib allows; 0 = any number."),
-    gauge("fairlead_state_nodes", "Nodes, by whether their leases are live or expired."),
-    gauge("fairlead_state_machine_version", "Machine version in force."),
-    histogram("fairlead_storage_commit_seconds", "Synced writes to the log: time of one group."),
-    gauge("fairlead_storage_free_bytes", "Bytes left on the data directory's disk."),
-    gauge("fairlead_storage_min_free_bytes", "Bytes that --min-free-mib wants left there; 0 = none."),
-    counters("fairlead_api_requests_total", "Calls of clients, by RPC and gRPC code (0 = answered)."),
-    histogram("fairlead_api_request_seconds", "Calls of clients: time to the answer, or to a stream's beginning."),
-    counters("fairlead_kube_requests_total", "Requests to Kubernetes' API, by verb and HTTP code."),
+    gauge("fairlead_raft_proposals", "Number of pending write proposals from this member's clients."),
+    counter("fairlead_raft_leader_changes_total", "Leader changes seen by this member, including loss of the leader."),
+    counter("fairlead_raft_suspicions_total", "Elections that this member started after detecting a dead leader."),
+    gauge("fairlead_state_revision", "Cluster revision applied on this member."),
+    gauge("fairlead_state_compacted_revision", "Revision up to which the history has been compacted."),
+    gauge("fairlead_state_objects", "Number of stored objects."),
+    gauge("fairlead_state_bytes", "Encoded size of all objects in bytes. The quota applies to this value."),
+    gauge("fairlead_state_quota_bytes", "Storage quota in bytes, set by --quota-mib. 0 means unlimited."),
+    gauge("fairlead_state_nodes", "Number of nodes, by lease state (live or expired)."),
+    gauge("fairlead_state_machine_version", "Machine version in use."),
+    histogram("fairlead_storage_commit_seconds", "Duration of one batch of synced writes to the log."),
+    gauge("fairlead_storage_free_bytes", "Free bytes on the data directory's disk."),
+    gauge("fairlead_storage_min_free_bytes", "Minimum free disk space in bytes, set by --min-free-mib. 0 means no minimum."),
+    counters("fairlead_api_requests_total", "gRPC requests from clients, by RPC and status code (0 is OK)."),
+    histogram("fairlead_api_request_seconds", "gRPC request latency, until the response or the start of a stream."),
+    counters("fairlead_kube_requests_total", "Kubernetes REST API requests, by verb and HTTP status code."),
     histogram(
         "fairlead_kube_request_seconds",
-        "Requests to Kubernetes' API: time to the answer, or to a watch's beginning.",
+        "Kubernetes REST API request latency, until the response or the start of a watch.",
     ),
-    counter("fairlead_api_refused_calls_total", "Calls refused at the door: not allowed, or too many at once."),
-    counter("fairlead_api_refused_connections_total", "Connections hung up on: too many."),
-    counter("fairlead_api_failed_handshakes_total", "Connections to any port without a proper TLS handshake."),
+    counter("fairlead_api_refused_calls_total", "Requests rejected by access control or by the in-flight request limit."),
+    counter("fairlead_api_refused_connections_total", "Connections closed because the connection limit was reached."),
+    counter("fairlead_api_failed_handshakes_total", "Connections to any port that failed the TLS handshake."),
     counter(
         "fairlead_api_replaced_connections_total",
-        "Idle connections of a port that made room for others, as it has as many as it takes.",
+        "Idle connections evicted to admit new ones at a port's connection limit.",
     ),
-    counter("fairlead_api_untaken_answers_total", "Large answers that their clients did not take in time."),
-    counters("fairlead_api_writes_total", "Writes that were decided, by whether they were rejected."),
-    counter("fairlead_api_audit_errors_total", "Lines that the audit log could not take."),
-    gauge("fairlead_watch_watchers", "Watches open here."),
+    counter("fairlead_api_untaken_answers_total", "Large responses dropped because the client did not read them in time."),
+    counters("fairlead_api_writes_total", "Completed writes, by whether they were rejected."),
+    counter("fairlead_api_audit_errors_total", "Audit log records that could not be written."),
+    gauge("fairlead_watch_watchers", "Number of open watches on this server."),
     counter("fairlead_watch_events_total", "Events sent to watchers."),
-    counter("fairlead_watch_expired_total", "Watches ended because the event window had passed them."),
-    gauge("fairlead_sync_nodes", "Nodes whose streams end here."),
+    counter("fairlead_watch_expired_total", "Watches ended because the events they needed had been compacted."),
+    gauge("fairlead_sync_nodes", "Number of nodes connected to this server."),
     counter("fairlead_sync_deltas_total", "Deltas sent to nodes."),
-    histogram("fairlead_sync_kernel_seconds", "Time that a node's kernel took to take a delta, by the node's word."),
-    counters("fairlead_dns_replies_total", "DNS answers, by response code."),
-    histogram("fairlead_dns_reply_seconds", "DNS: time from a batch of questions to its answers."),
-    counter("fairlead_dns_overload_total", "DNS questions answered SERVFAIL because there were too many."),
-    counter("fairlead_dns_unavailable_total", "DNS: batches that no view was fresh enough for."),
-    counter("fairlead_dns_stale_reads_total", "DNS: batches answered from a view that no quorum confirmed."),
-    gauge("fairlead_dns_snapshot_age_seconds", "DNS: age of the view that answers come from."),
+    histogram("fairlead_sync_kernel_seconds", "Time taken to program a delta into the kernel, as reported by the node."),
+    counters("fairlead_dns_replies_total", "DNS responses, by response code."),
+    histogram("fairlead_dns_reply_seconds", "Time taken to answer a batch of DNS queries."),
+    counter("fairlead_dns_overload_total", "DNS queries answered with SERVFAIL because of overload."),
+    counter("fairlead_dns_unavailable_total", "DNS query batches that failed because no snapshot was fresh enough."),
+    counter("fairlead_dns_stale_reads_total", "DNS query batches answered from a snapshot not confirmed by a quorum."),
+    gauge("fairlead_dns_snapshot_age_seconds", "Time since a quorum last confirmed the snapshot used for DNS answers."),
 ];
 
-/// A metric that is moved for each write, event or delta: it is looked up once.
+/// Caches a metric handle in a static, so that hot paths (each write, event or delta) look it up only once.
 macro_rules! kept {
-    ($kind:ident = $found:expr) => {{
-        static KEPT: std::sync::LazyLock<::metrics::$kind> = std::sync::LazyLock::new(|| $found);
-        &*KEPT
+    ($kind:ident = $lookup:expr) => {{
+        static HANDLE: std::sync::LazyLock<::metrics::$kind> = std::sync::LazyLock::new(|| $lookup);
+        &*HANDLE
     }};
 }
 pub(crate) use kept;
 
-/// Sets the gauges.
+/// Sets the gauges to their current values.
 pub fn sample((consensus, nodes): (&Consensus, &Nodes), limits: Limits, keeper: Option<&Keeper>) {
     let status = consensus.status();
     let snapshot = consensus.local();
@@ -118,7 +118,7 @@ pub fn sample((consensus, nodes): (&Consensus, &Nodes), limits: Limits, keeper: 
     certificates(state, keeper);
 }
 
-/// Of each purpose: this member's own certificate, and that of the authority which signs.
+/// Sets the expiry gauges of this member's certificate and of the signing CA, for each [`Purpose`].
 fn certificates(state: &State, keeper: Option<&Keeper>) {
     for purpose in Purpose::ALL {
         let own = keeper.map(|keeper| keeper.credentials(purpose).certificate);
@@ -132,12 +132,12 @@ fn certificates(state: &State, keeper: Option<&Keeper>) {
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a metric")]
+#[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn seconds(value: i64) -> f64 {
     value as f64
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a metric")]
+#[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn number(value: u64) -> f64 {
     value as f64
 }

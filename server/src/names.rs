@@ -1,22 +1,24 @@
-//! Where a server is found: the addresses that it tells of its ports, and the names that its certificates carry. Pure.
+//! Pure functions that derive a server's advertised addresses and the names in its certificates.
 
 use crate::config::{Config, TlsConfig};
 use crate::controller::apiservers;
 use std::net::{IpAddr, SocketAddr};
 
-/// Where others reach a server's ports, host:port; empty = nowhere, or not known.
+/// A server's advertised addresses, as `host:port`. An address is empty if it is unknown or unreachable from other
+/// hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Addresses {
-    /// Kubernetes' API with TLS, by its IP.
+    /// The address of the REST API over TLS. The host is always an IP address.
     pub https: String,
-    /// `/metrics`.
+    /// The address of the metrics endpoint.
     pub metrics: String,
-    /// DNS.
+    /// The address of the DNS server.
     pub dns: String,
 }
 
-/// Where others reach what listens there: the host of the gRPC address if it listens everywhere. Empty: only this host
-/// does, or its port is not known.
+/// Returns the address to advertise for a listener, replacing a wildcard with the host of `grpc_address`.
+///
+/// Returns an empty string if the host or port is unknown, or if the listener is on loopback and `grpc_address` is not.
 #[must_use]
 pub fn reachable(listening: SocketAddr, grpc_address: &str) -> String {
     let told = host(grpc_address);
@@ -31,7 +33,7 @@ pub fn reachable(listening: SocketAddr, grpc_address: &str) -> String {
     }
 }
 
-/// Where pods reach Kubernetes' API of this server; `None`: it speaks plaintext, or only a name is known.
+/// Returns the address at which pods reach this server's REST API, or `None` if TLS is off or no IP address is known.
 #[must_use]
 pub fn https_address(config: &Config, grpc_address: &str) -> Option<String> {
     config.tls.as_ref()?;
@@ -45,7 +47,7 @@ pub fn https_address(config: &Config, grpc_address: &str) -> Option<String> {
     host(grpc_address).parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, port).to_string())
 }
 
-/// What the service `kubernetes` is called, and its address.
+/// Returns the DNS names and the ClusterIP of the `kubernetes` Service.
 fn in_cluster_names(config: &Config) -> impl Iterator<Item = String> + '_ {
     let name = apiservers::NAME;
     let names = [name.to_owned(), format!("{name}.default"), format!("{name}.default.svc")];
@@ -54,7 +56,7 @@ fn in_cluster_names(config: &Config) -> impl Iterator<Item = String> + '_ {
     names.into_iter().chain([full]).chain(address)
 }
 
-/// Every name and address at which a client may look for this server.
+/// Returns every DNS name and IP address that a client may use to reach this server.
 #[must_use]
 pub fn certificate_names(config: &Config, tls: &TlsConfig, grpc_address: &str) -> Vec<String> {
     let listened = [config.listen_grpc, config.listen_https].map(|address| address.ip());
@@ -84,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_told_where_others_reach_it() {
+    fn derives_advertised_address() {
         for (listening, grpc, told) in [
             ("0.0.0.0:7490", "10.0.0.11:7400", "10.0.0.11:7490"),
             ("0.0.0.0:7490", "n1.example:7400", "n1.example:7490"),

@@ -1,4 +1,5 @@
-//! What the cluster knows of its nodes: this server's sessions report to the leader, whose board everyone may ask.
+//! Cluster-wide node status. Each server reports the progress of its connected nodes to the leader, and any member can
+//! query the leader for the combined result.
 
 use crate::api::cluster::{local_dataplane, own_status};
 use crate::controller::lease::Alarms;
@@ -16,55 +17,56 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// All of it is reported to the leader at least this often, so that silence is the node's and not ours.
+/// Maximum interval between full reports to the leader, so that a missing heartbeat is the node's fault and not this
+/// server's.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
-/// And what changed at most this often, so that many acknowledgements share one report.
+/// Minimum interval between reports, so that many acknowledgements are batched into one.
 const REPORT_PAUSE: Duration = Duration::from_millis(2);
-/// Time another member gets to say how it is.
+/// Timeout for a status request to another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that asking the leader may take.
+/// Timeout for a request to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The leader's board, wherever the leader is.
+/// Provides the status of all nodes and members, querying the leader and other members as needed.
 pub struct Nodes {
     consensus: Consensus,
-    /// Nodes connected to this server.
+    /// Progress of the nodes connected to this server.
     local: Arc<Board>,
-    /// Every node's word, if this server leads.
+    /// Progress of all nodes. Populated only on the leader.
     pub cluster: Arc<Board>,
-    /// Alarms in force, if this server leads.
+    /// Active cluster-wide alarms. Populated only on the leader.
     pub alarms: Arc<Alarms>,
-    /// What this server says of itself.
+    /// Active alarms about this member itself.
     pub own: Arc<Alarms>,
-    /// Where others reach this server's ports.
+    /// This server's advertised addresses.
     pub addresses: Addresses,
 }
 
-/// What the leader's board shows.
+/// The node progress and active alarms returned by [`Nodes::overview`].
 pub struct Shown {
-    /// Every node.
+    /// Progress of every node.
     pub nodes: Vec<NodeProgress>,
-    /// Alarms in force.
+    /// Active alarms.
     pub alarms: Vec<String>,
-    /// False: there is no leader to ask; the nodes are as this server knows them.
+    /// Whether the data came from the leader. If `false`, `nodes` reflects only this server's local knowledge.
     pub known: bool,
 }
 
 impl Nodes {
-    /// Makes it; `local` is the board of this server's sessions.
+    /// Creates the status provider. `local` tracks the nodes connected to this server.
     #[must_use]
     pub fn new(consensus: Consensus, local: Arc<Board>) -> Self {
         let (cluster, alarms, own) = (Arc::default(), Arc::default(), Arc::default());
         Self { consensus, local, cluster, alarms, own, addresses: Addresses::default() }
     }
 
-    /// How many nodes' streams end here.
+    /// Returns the number of nodes connected to this server.
     #[must_use]
     pub fn local(&self) -> usize {
         self.local.len()
     }
 
-    /// When something on this server's boards changed.
+    /// Waits until the local or cluster-wide node progress changes.
     pub async fn changed(&self) {
         tokio::select! {
             () = self.cluster.changed() => {}
@@ -72,7 +74,9 @@ impl Nodes {
         }
     }
 
-    /// Every member, as it says itself, by name; those that don't answer with what is known of them, and why.
+    /// Returns the status that each member reports about itself, sorted by name.
+    ///
+    /// For a member that does not respond, the entry contains its membership data and the error.
     pub async fn members(&self) -> Vec<MemberStatus> {
         let raft = self.consensus.status();
         let (own, voters) = (raft.id, &raft.voters);
@@ -86,7 +90,7 @@ impl Nodes {
                 answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
             };
             let answer =
-                tokio::time::timeout(MEMBER_TIMEOUT, ask).await.unwrap_or_else(|_| Err("no answer within 1 s".into()));
+                tokio::time::timeout(MEMBER_TIMEOUT, ask).await.unwrap_or_else(|_| Err("no response within 1 s".into()));
             answer.unwrap_or_else(|error| MemberStatus {
                 id: member.id,
                 name: member.name.clone(),
@@ -102,7 +106,7 @@ impl Nodes {
         members
     }
 
-    /// The leader's board; this server's own if the leader can't be asked.
+    /// Returns node progress and alarms from the leader, or local data if the leader is unreachable.
     pub async fn board(&self) -> Shown {
         if self.consensus.is_leader() {
             return Shown { nodes: self.progress(&self.cluster), alarms: self.alarms.list(), known: true };
@@ -117,7 +121,7 @@ impl Nodes {
             Ok(Some(board)) => Shown { nodes: board.nodes, alarms: board.alarms, known: true },
             _ => Shown {
                 nodes: self.progress(&self.local),
-                alarms: vec!["no leader to ask: nodes are as this server alone knows them".to_owned()],
+                alarms: vec!["the leader is unreachable; node status reflects only this server's local view".to_owned()],
                 known: false,
             },
         }
@@ -130,9 +134,9 @@ impl Nodes {
         board.progress(&nodes, snapshot.state.revision())
     }
 
-    /// Reports this server's sessions to the leader, until cancelled.
+    /// Reports the progress of this server's nodes to the leader until cancelled.
     pub async fn report(self: Arc<Self>, cancel: CancellationToken) {
-        // Who was last told everything, and when.
+        // The leader that received the last full report, and when.
         let mut told: Option<(u64, Instant)> = None;
         loop {
             let changed = self.local.changed();
@@ -155,7 +159,7 @@ impl Nodes {
         }
     }
 
-    /// False: the leader may not have heard it.
+    /// Sends `nodes` to the leader. Returns `false` if the leader may not have received the report.
     async fn report_to(&self, leader: u64, (server, nodes): (String, Vec<NodeReport>)) -> bool {
         if self.consensus.is_leader() {
             self.cluster.take_report(&server, nodes);
@@ -172,20 +176,22 @@ impl Nodes {
         let answer = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
         let heard = answer.is_some_and(|answer| answer.get_ref().accepted);
         if !heard {
-            tracing::debug!(leader, "could not report nodes to the leader");
+            tracing::debug!(leader, "failed to report nodes to the leader");
         }
         heard
     }
 }
 
-/// What other members may ask of this one. Made before consensus starts, completed once it runs.
+/// Implements the [`PeerApi`] that other members call.
+///
+/// It is created before Raft starts, and returns UNAVAILABLE until [`Self::initialize`] is called.
 #[derive(Default)]
 pub struct PeerFace {
     inner: OnceLock<(Arc<Nodes>, Arc<Sessions>)>,
 }
 
 impl PeerFace {
-    /// Completes it.
+    /// Supplies the components that exist only once Raft is running.
     pub fn complete(&self, nodes: Arc<Nodes>, sessions: Arc<Sessions>) {
         let _ = self.inner.set((nodes, sessions));
     }

@@ -1,7 +1,12 @@
-//! Puts a server together, in the order that a start needs and a shutdown undoes.
+//! Server start-up and shutdown.
 //!
-//! Shutdown: 1. stop admitting (listeners close) → 2. end streams with a retry hint → 3. hand over leadership and stop
-//! Raft → 4. flush storage (with Raft's end). A second signal aborts (in `main`).
+//! Shutdown proceeds in this order:
+//! 1. Close the listeners.
+//! 2. End streams with a retry hint.
+//! 3. Transfer leadership and stop Raft.
+//! 4. Flush storage, as part of stopping Raft.
+//!
+//! A second signal aborts the process; `main` implements that.
 
 use crate::api::access::AccessService;
 use crate::api::cluster::{ClusterService, own_status};
@@ -55,22 +60,25 @@ use tokio::sync::{Semaphore, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
-/// Largest request about who may do what, bytes: it comes from anybody.
+/// Maximum request size in bytes for the bootstrap, access, maintenance and members services. It is small because some
+/// of them accept unauthenticated callers.
 const MAX_ACCESS: usize = 64 * 1024;
+/// Time that in-flight requests get to finish during shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
-/// The same of a member that failed: calls under way would wait for a leader that only its restart may bring.
+/// The drain timeout after a failure. It is short because in-flight requests may be waiting for a leader that can only
+/// be elected once this member restarts.
 const DRAIN_FAILED: Duration = Duration::from_millis(250);
 
-/// Runs a server until cancelled. `started` hears when listeners and storage are open.
+/// Runs a server until cancelled. `started` receives the [`Consensus`] handle once the server is serving.
 ///
 /// # Errors
-/// [`ServerError`]; nothing is lost: what was acknowledged is on disk.
+/// Returns a [`ServerError`] if start-up or a background task fails. Acknowledged writes are already on disk.
 pub fn run(
     config: Config,
     cancel: CancellationToken,
     started: Option<oneshot::Sender<Consensus>>,
 ) -> BoxFuture<'static, Result<(), ServerError>> {
-    // Boxed, so that it is compiled with this crate and not anew with each program that runs it.
+    // Boxed so that the future is compiled once in this crate instead of in every binary that runs it.
     Box::pin(serve(config, cancel, started))
 }
 
@@ -80,7 +88,7 @@ async fn serve(
     started: Option<oneshot::Sender<Consensus>>,
 ) -> Result<(), ServerError> {
     let listeners = Listeners::open(&config).await?;
-    // Streams and listeners end first; Raft after them.
+    // Streams and listeners stop first, then Raft.
     let serving = cancel.child_token();
     let mut tasks = Tasks::new(serving.clone());
     let dns = serve_dns(&mut tasks, &config, &serving)?;
@@ -92,7 +100,7 @@ async fn serve(
         joined = join(&config, &consensus_config, &secured) => joined?,
         () = cancel.cancelled() => return Ok(()),
     };
-    // A member without data waits for others.
+    // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
         started = Consensus::start(consensus_config, face.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
@@ -150,7 +158,7 @@ async fn serve(
     Ok(ended?)
 }
 
-/// The streams of this server's nodes.
+/// Creates the agent [`Sessions`] and spawns the tasks that they depend on.
 fn streams(
     tasks: &mut Tasks,
     config: &Config,
@@ -167,7 +175,7 @@ fn streams(
     Arc::new(sessions)
 }
 
-/// Starts what works while this member leads.
+/// Spawns the controllers, which are active only while this member is the leader.
 fn lead(
     tasks: &mut Tasks,
     (consensus, writer, nodes): (&Consensus, &Writer, &Arc<Nodes>),
@@ -178,12 +186,12 @@ fn lead(
     tasks.spawn_quiet("audit", audit::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
     tasks.spawn_quiet("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_quiet("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
-    let own = (consensus.clone(), nodes.clone());
-    let own = move || own_status(&own.0, &own.1);
+    let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
+    let own = move || own_status(&status_consensus, &status_nodes);
     tasks.spawn_quiet("apiservers", apiservers::run(consensus.clone(), writer.clone(), own, serving.clone()));
 }
 
-/// Kubernetes' API, and how a member is.
+/// Returns the router and limits of the HTTPS port: the Kubernetes REST API and the health endpoints.
 fn kubernetes(
     objects: &ObjectsService,
     (consensus, nodes): (&Consensus, &Arc<Nodes>),
@@ -193,7 +201,7 @@ fn kubernetes(
     (http::health(consensus.clone()).merge(kube.router()), Limits::SERVED)
 }
 
-/// What is looked at now and then: metrics, who else has some, and how this member is.
+/// Returns the router of the metrics port: metrics, Prometheus service discovery and the health endpoints.
 fn scraped((config, secured): (&Config, &Secured), consensus: &Consensus, nodes: &Arc<Nodes>) -> axum::Router {
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     http::health(consensus.clone())
@@ -201,7 +209,7 @@ fn scraped((config, secured): (&Config, &Secured), consensus: &Consensus, nodes:
         .merge(discover::router(Discovery::new(scheme, consensus.clone(), nodes.clone())))
 }
 
-/// Renders the metrics, with gauges as they are then.
+/// Returns a function that updates the gauges and then renders all metrics.
 fn rendered((config, secured): (&Config, &Secured), consensus: &Consensus, nodes: &Arc<Nodes>) -> RenderMetrics {
     let (render, consensus, nodes) = (config.render_metrics.clone(), consensus.clone(), nodes.clone());
     let (limits, keeper) = (config.limits, secured.keeper.clone());
@@ -211,7 +219,7 @@ fn rendered((config, secured): (&Config, &Secured), consensus: &Consensus, nodes
     })
 }
 
-/// Starts what looks after this member's disk; the answer says whether there is room on it.
+/// Spawns the disk-space monitor and scheduled backups. The returned [`Space`] reports whether writes still fit.
 fn spawn_upkeep(
     tasks: &mut Tasks,
     config: &Config,
@@ -241,7 +249,7 @@ fn spawn_overlaps(
     gate
 }
 
-/// What makes the ports secure, or nothing.
+/// The certificates and the audit log. Both are `None` on a plaintext server.
 #[derive(Default)]
 struct Secured {
     keeper: Option<Arc<Keeper>>,
@@ -268,7 +276,8 @@ impl Secured {
             }
             (Some(server), None) if !Keeper::is_there(&config.data_dir)? => {
                 return Err(ServerError::Join(format!(
-                    "{server} takes nobody without a token: make one by `fairlead token create --role server --single-use`, and give it by --token-file"
+                    "{server} requires a join token; create one with `fairlead token create --role server \
+                         --single-use` and pass it with --token-file"
                 )));
             }
             _ => Keeper::open(pki)?,
@@ -294,17 +303,20 @@ impl Secured {
     }
 }
 
-/// A member's place in the cluster that it joined before, or joins now. Asked until it is answered.
+/// Returns the stored record of an earlier join, or joins the cluster now, retrying until the server responds.
+///
+/// Returns `None` for a member of the initial cluster.
 async fn join(config: &Config, consensus: &ConsensusConfig, secured: &Secured) -> Result<Option<Joined>, ServerError> {
     let files = ServerError::Join;
     let founded = config.data_dir.join("db").join("CURRENT").exists();
     let mut joined = match (Joined::read(&config.data_dir).map_err(|error| files(error.to_string()))?, &config.join) {
         (Some(joined), _) if joined.id != 0 => return Ok(Some(joined)),
-        // Its database was made before it ever joined.
+        // The database exists without a completed join, so this is a member of the initial cluster.
         (_, None) if founded => return Ok(None),
         (_, Some(_)) if founded => {
             return Err(files(format!(
-                "{} holds a member of a cluster already: start it without --join, or give an empty directory to join another cluster",
+                "{} already contains the data of a cluster member; start without --join, or use an empty data \
+                     directory to join another cluster",
                 config.data_dir.display()
             )));
         }
@@ -313,7 +325,7 @@ async fn join(config: &Config, consensus: &ConsensusConfig, secured: &Secured) -
         (None, Some(_)) => Joined { nonce: uuid::Uuid::new_v4().to_string(), ..Joined::default() },
     };
     let server =
-        config.join.as_ref().ok_or_else(|| files("this member began to join a cluster: say --join again".into()))?;
+        config.join.as_ref().ok_or_else(|| files("an earlier join did not finish; pass --join again".into()))?;
     joined.write(&config.data_dir).map_err(|error| files(error.to_string()))?;
     let own = consensus.initial_cluster.iter().find(|(name, _)| *name == config.name);
     let request = JoinRequest {
@@ -353,7 +365,7 @@ impl Listeners {
         })
     }
 
-    /// Where others reach them.
+    /// Returns the addresses to advertise for these listeners.
     fn addresses(&self, config: &Config, grpc_address: &str) -> names::Addresses {
         names::Addresses {
             https: names::https_address(config, grpc_address).unwrap_or_default(),
@@ -372,13 +384,13 @@ fn consensus_config(config: &Config) -> Result<ConsensusConfig, ServerError> {
     let Some((_, own_peer)) = own else {
         let names: Vec<_> = config.initial_cluster.iter().map(|(name, _)| name.as_str()).collect();
         return Err(ServerError::Config(format!(
-            "--name {} is not in --initial-cluster, which names {}: add it or correct the name",
+            "--name {} is not in --initial-cluster, which lists {}; add it or correct the name",
             config.name,
             names.join(", ")
         )));
     };
     if config.initial_cluster.len() > 5 {
-        return Err(ServerError::Config("--initial-cluster names more than 5 servers: 1, 3 or 5 vote best".into()));
+        return Err(ServerError::Config("--initial-cluster lists more than 5 servers; use 1, 3 or 5".into()));
     }
     let grpc_address = config.advertise_grpc.clone().unwrap_or_else(|| {
         if config.listen_grpc.ip().is_unspecified() {
@@ -439,7 +451,9 @@ async fn grpc_routes(
     Ok(Served::new(objects, others.prepare()))
 }
 
-/// Serves DNS. Until the answer is told who this member is, every question fails, at once: a client then asks another server.
+/// Starts the DNS server and returns the cell in which to set the [`Consensus`] handle.
+///
+/// Until it is set, every query fails immediately, so that clients try another server.
 fn serve_dns(
     tasks: &mut Tasks,
     config: &Config,

@@ -1,5 +1,7 @@
-//! The connections of a port. Where there are as many as it takes, the oldest without a request under way makes room: nobody
-//! who connects and says nothing keeps others out.
+//! Limits the number of connections to a port.
+//!
+//! At the limit, the oldest connection with no request in flight is evicted to admit a new one, so idle clients cannot
+//! lock others out.
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -13,13 +15,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Where all are busy, one may be idle after this time.
+/// How often to look for an idle connection to evict while all connections are busy.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 
-/// How many requests of one connection are under way.
+/// The number of in-flight requests on one connection.
 pub type Requests = Arc<AtomicUsize>;
 
-/// One of them, until its answer is taken.
+/// Counts one request as in flight until dropped.
 pub(crate) struct UnderWay(Requests);
 
 impl UnderWay {
@@ -35,38 +37,38 @@ impl Drop for UnderWay {
     }
 }
 
-/// The seats of a port.
+/// The connection limit of one port.
 pub struct Seats {
     most: usize,
     taken: Mutex<Taken>,
     left: Notify,
 }
 
-/// Connections by their numbers: the oldest is first.
+/// The open connections by ID. IDs increase, so the oldest connection comes first.
 #[derive(Default)]
 struct Taken {
     next: u64,
     of: BTreeMap<u64, (Requests, CancellationToken)>,
 }
 
-/// One connection's seat.
+/// One connection's slot in a [`ConnectionLimit`], released on drop.
 pub struct Seat {
     seats: Arc<Seats>,
     number: u64,
-    /// Its requests under way.
+    /// The number of in-flight requests on this connection.
     pub requests: Requests,
-    /// Somebody else needs it.
+    /// Cancelled when this connection is evicted to admit a new one.
     pub wanted: CancellationToken,
 }
 
 impl Seats {
-    /// So many.
+    /// Creates a limit of `limit` connections.
     #[must_use]
     pub fn new(most: usize) -> Arc<Self> {
         Arc::new(Self { most, taken: Mutex::default(), left: Notify::new() })
     }
 
-    /// A seat, as soon as there is one.
+    /// Waits for a free slot, evicting the oldest idle connection if the limit is reached.
     pub async fn take(self: &Arc<Self>) -> Seat {
         loop {
             let left = self.left.notified();
@@ -103,18 +105,18 @@ impl Seats {
 impl Drop for Seat {
     fn drop(&mut self) {
         self.seats.lock().of.remove(&self.number);
-        // One waits at most: who accepts.
+        // Only the accept loop waits, so there is at most one waiter.
         self.seats.left.notify_one();
     }
 }
 
-/// Serves a request that holds its connection's seat until its answer is taken.
+/// Middleware that counts a request as in flight until its response body is dropped.
 pub async fn seated(State(requests): State<Requests>, request: Request, next: Next) -> Response {
     let under_way = UnderWay::new(requests);
-    // Of the ways to keep something as long as a body, the one that leaves its length known.
+    // `map_err` ties the guard to the body's lifetime and, unlike other adapters, preserves the body's size hint.
     next.run(request).await.map(|body| {
         Body::new(body.map_err(move |error| {
-            let _held = &under_way;
+            let _guard = &under_way;
             error
         }))
     })
@@ -125,7 +127,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_oldest_that_does_nothing_makes_room_and_who_works_stays() {
+    async fn evicts_oldest_idle_connection_at_limit() {
         let seats = Seats::new(3);
         let (first, second, third) = (seats.take().await, seats.take().await, seats.take().await);
         let request = UnderWay::new(first.requests.clone());
@@ -137,7 +139,7 @@ mod tests {
         assert!(!first.wanted.is_cancelled() && !third.wanted.is_cancelled());
         drop(second);
         let fourth = waits.await.unwrap();
-        // Everybody works: whoever comes waits.
+        // All connections are busy, so a new one must wait.
         let _busy = [&third, &fourth].map(|seat| UnderWay::new(seat.requests.clone()));
         assert!(seats.try_take().is_none() && !first.wanted.is_cancelled());
         drop(request);
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_becomes_idle_makes_room_for_who_waits_already() {
+    async fn evicts_connection_that_becomes_idle_while_another_waits() {
         let seats = Seats::new(1);
         let seat = seats.take().await;
         let busy = UnderWay::new(seat.requests.clone());

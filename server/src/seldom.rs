@@ -1,5 +1,7 @@
-//! What seldom happens, waited for beside what happens all the time. A task looks at everything that it waits for whenever it is
-//! woken: with thousands of streams, that is thousands of turns at the lock of one token for each change.
+//! A future adapter that skips polls unless the inner future itself was woken.
+//!
+//! A task polls every future in a `select!` whenever any of them wakes it. With thousands of streams waiting on one
+//! cancellation token, each change would otherwise take that token's lock thousands of times.
 
 use futures::task::AtomicWaker;
 use std::future::poll_fn;
@@ -7,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// The same future, polled only when it was woken itself.
+/// Wraps `future` so that after the first poll it is polled only when its own waker has fired.
 pub fn seldom<F: Future>(future: F) -> impl Future<Output = F::Output> + Unpin {
     let mut future = Box::pin(future);
     let woken = Arc::new(Woken { is: AtomicBool::new(true), task: AtomicWaker::new() });
@@ -39,7 +41,7 @@ mod tests {
     use futures::FutureExt as _;
 
     #[tokio::test]
-    async fn it_is_polled_at_first_and_when_it_is_woken() {
+    async fn polls_only_initially_and_after_wake() {
         let (say, mut said) = tokio::sync::oneshot::channel();
         let mut polls = 0;
         let mut rare = seldom(poll_fn(|cx| {

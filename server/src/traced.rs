@@ -1,17 +1,17 @@
-//! Which of the newest changes belong to a trace: what apply knows of an entry, kept for the deltas that carry it on.
+//! Trace contexts of recent changes, recorded when an entry is applied so that deltas can propagate them to agents.
 //!
-//! In memory, bounded; not part of the state: whether somebody traces changes nothing. A change is noted before it is
-//! published, so whoever sees its revision finds it here.
+//! The buffer is bounded and in memory only. It is not replicated state, so tracing cannot affect the state machine. A
+//! context is recorded before its change is published, so any reader that sees the revision also finds the context.
 
 use fairlead_proto::trace::MOST;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// Changes remembered.
+/// Maximum number of contexts retained.
 const KEPT: usize = 256;
 
-/// The traced ones of the newest changes.
+/// The trace contexts of the most recent traced changes, by revision.
 #[derive(Default)]
 pub struct Traced {
     newest: AtomicU64,
@@ -19,7 +19,7 @@ pub struct Traced {
 }
 
 impl Traced {
-    /// Notes the last revision of an entry and its context. Revisions only rise.
+    /// Records the trace context of an entry under its last revision. Revisions must increase from call to call.
     pub fn note(&self, revision: u64, traceparent: String) {
         let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
         if changes.len() == KEPT {
@@ -29,7 +29,7 @@ impl Traced {
         self.newest.store(revision, Ordering::Release);
     }
 
-    /// Contexts of changes after one revision and up to another, newest first, at most four.
+    /// Returns up to four contexts of changes with revisions in `(after, through]`, newest first.
     #[must_use]
     pub fn between(&self, after: u64, through: u64) -> Vec<String> {
         if self.newest.load(Ordering::Acquire) <= after {
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delta_carries_the_newest_traced_changes_that_it_covers() {
+    fn returns_newest_contexts_in_revision_range() {
         let traced = Traced::default();
         assert!(traced.between(0, u64::MAX).is_empty());
         for revision in [3, 5, 9] {
@@ -59,6 +59,6 @@ mod tests {
             traced.note(revision, format!("of {revision}"));
         }
         assert_eq!(traced.between(0, 1_000).len(), MOST);
-        assert!(traced.between(0, 500).is_empty(), "what is too old is forgotten");
+        assert!(traced.between(0, 500).is_empty(), "old contexts are evicted");
     }
 }

@@ -1,7 +1,7 @@
-//! A span around each call of a port, child of the context that the call carries.
+//! A tower layer that wraps each gRPC call in a span, as a child of the trace context in its headers.
 //!
-//! Without tracing a call costs one look at a flag more. The members' port has spans for what belongs to a trace only:
-//! their own talk never begins one.
+//! With tracing off, the cost per call is one flag check. The peer port creates spans only for calls that already
+//! belong to a trace: traffic between members never starts one.
 
 use fairlead_proto::trace;
 use futures::future::Either;
@@ -11,14 +11,14 @@ use tower::{Layer, Service};
 use tracing::instrument::Instrumented;
 use tracing::{Instrument as _, Span};
 
-/// Puts a [`Spanned`] around services.
+/// A layer that wraps services in a [`TraceService`].
 #[derive(Clone, Copy)]
 pub struct Tracer {
-    /// A call without a context begins a trace, if the sampler agrees.
+    /// Whether a call without a trace context starts a new trace, subject to sampling.
     pub begins: bool,
 }
 
-/// Services whose calls are traced.
+/// A service that runs each call in a span.
 #[derive(Clone)]
 pub struct Spanned<S> {
     inner: S,

@@ -1,4 +1,5 @@
-//! Stamps commands and proposes them: time comes from here, the proposer, and never from inside apply.
+//! Timestamps commands and proposes them to Raft. The proposer supplies the time, because `apply` must not read a
+//! clock.
 
 use crate::pki::Identity;
 use crate::raft::{Consensus, ProposeError};
@@ -6,31 +7,32 @@ use fairlead_proto::internal::v1::{Command, Entry, Outcome, command};
 use fairlead_proto::v1::RequestId;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Proposes commands.
+/// Proposes commands to Raft.
 #[derive(Clone)]
 pub struct Writer {
     consensus: Consensus,
 }
 
 impl Writer {
-    /// A writer on this server's consensus.
+    /// Creates a proposer that submits commands through `consensus`.
     #[must_use]
     pub fn new(consensus: Consensus) -> Self {
         Self { consensus }
     }
 
-    /// Proposes a command that is harmless to execute twice.
+    /// Proposes an idempotent command, without a request ID.
     ///
     /// # Errors
-    /// [`ProposeError`]: not proposed, or unknown.
+    /// Returns a [`ProposeError`] if the command was not proposed or its outcome is unknown.
     pub fn propose(&self, command: command::Kind) -> impl Future<Output = Result<Outcome, ProposeError>> + Send {
         self.consensus.propose(stamp(command, None))
     }
 
-    /// Proposes what somebody asked for, and remembers who; a request id makes a retry safe.
+    /// Proposes a command on behalf of `caller`, whose identity is recorded in the entry. A request ID makes retries
+    /// safe.
     ///
     /// # Errors
-    /// [`ProposeError`]: not proposed, or unknown.
+    /// Returns a [`ProposeError`] if the command was not proposed or its outcome is unknown.
     pub fn propose_for(
         &self,
         who: &Identity,
@@ -41,19 +43,19 @@ impl Writer {
     }
 }
 
-/// An entry for a command, with this server's time.
+/// Wraps a command in an [`Entry`] with this server's current time.
 #[must_use]
 pub fn stamp(command: command::Kind, request_id: Option<RequestId>) -> Entry {
     Entry { at_ms: now_ms(), request_id, command: Some(Command { kind: Some(command) }), ..Entry::default() }
 }
 
-/// Milliseconds since the epoch by this server's clock.
+/// Returns this server's wall-clock time in milliseconds since the Unix epoch.
 #[must_use]
 pub fn now_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A time as people read it: RFC 3339, whole seconds.
+/// Formats a Unix time in milliseconds as RFC 3339, truncated to seconds.
 #[must_use]
 pub fn rfc3339(at_ms: u64) -> String {
     let at = i64::try_from(at_ms / 1_000).ok().and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());

@@ -1,18 +1,20 @@
-//! Counts of values by their size, in 2 KB a histogram and nothing else: the part of the crate `base2histogram` that openraft
-//! uses. That one makes tables of 26 MiB for sixteen precisions when the first value comes, of which openraft needs one.
+//! A minimal replacement for the part of the `base2histogram` crate that openraft uses, at 2 KB per histogram.
 //!
-//! A bucket is a power of two and the two bits behind it: four buckets to each power, and no value is off by more than an
-//! eighth.
+//! When the first value is recorded, the original crate builds 26 MiB of lookup tables for sixteen precisions, although
+//! openraft needs only one.
+//!
+//! A bucket is identified by a value's highest set bit and the two bits after it. That gives four buckets per power of
+//! two, and a relative error of at most 1/8.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// Buckets to a power of two.
+/// Number of buckets per power of two.
 const GROUP: usize = 4;
-/// Enough for any `u64`.
+/// Total number of buckets, enough for any `u64`.
 const BUCKETS: usize = GROUP * 63;
 
-/// Counts of values. The parameter is there for openraft's sake.
+/// A histogram of `u64` values. The type parameter exists only to match the API that openraft expects.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Box<[u64; BUCKETS]>,
@@ -20,9 +22,9 @@ pub struct Histogram<T = ()> {
     slots: PhantomData<T>,
 }
 
-/// Some percentiles.
+/// The sample count and a fixed set of percentiles of a [`Histogram`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each is what it is called")]
+#[allow(missing_docs, reason = "the field names are self-explanatory")]
 pub struct PercentileStats {
     pub samples: u64,
     pub p0_1: u64,
@@ -38,7 +40,7 @@ pub struct PercentileStats {
 impl fmt::Display for PercentileStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { samples, p50, p90, p99, p99_9, .. } = self;
-        write!(f, "{samples} of them, p50 {p50}, p90 {p90}, p99 {p99}, p99.9 {p99_9}")
+        write!(f, "{samples} samples, p50 {p50}, p90 {p90}, p99 {p99}, p99.9 {p99_9}")
     }
 }
 
@@ -55,18 +57,18 @@ impl<T> fmt::Debug for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty one.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Counts a value.
+    /// Records one occurrence of `value`.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value so many times.
+    /// Records `times` occurrences of `value`.
     pub fn record_n(&mut self, value: u64, times: u64) {
         if let Some(count) = self.counts.get_mut(bucket(value)) {
             *count = count.saturating_add(times);
@@ -74,15 +76,15 @@ impl<T> Histogram<T> {
         }
     }
 
-    /// How many values there are.
+    /// Returns the number of recorded values.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The value that this share of all doesn't exceed, as the middle of its bucket; 0 if there is none.
+    /// Returns the midpoint of the bucket that contains `quantile` (0.0 to 1.0), or 0 if the histogram is empty.
     #[must_use]
-    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rank")]
+    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an approximate rank is sufficient")]
     pub fn percentile(&self, share: f64) -> u64 {
         let rank = (self.total as f64 * share).ceil().max(1.0) as u64;
         let mut seen = 0_u64;
@@ -96,7 +98,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The percentiles that openraft shows.
+    /// Returns the percentiles that openraft reports.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -113,7 +115,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The bucket of a value: its highest three bits and their place.
+/// Returns the bucket index of `value`, derived from its three highest bits and their position.
 fn bucket(value: u64) -> usize {
     let bits = (u64::BITS - value.leading_zeros()) as usize;
     match bits.checked_sub(3) {
@@ -122,7 +124,7 @@ fn bucket(value: u64) -> usize {
     }
 }
 
-/// The least value of a bucket; the greatest of all behind the last one.
+/// Returns the smallest value in bucket `index`, or `u64::MAX` if `index` is past the last bucket.
 fn least(index: usize) -> u64 {
     match (index / GROUP).checked_sub(1) {
         Some(shift) if index < BUCKETS => ((index % GROUP + GROUP) as u64) << shift,
@@ -131,7 +133,7 @@ fn least(index: usize) -> u64 {
     }
 }
 
-/// Histograms one below the other, as text.
+/// A text rendering of several named histograms, one below the other.
 #[derive(Clone, Debug)]
 pub struct AsciiChart<T = ()>(Vec<(String, Histogram<T>)>);
 
@@ -142,21 +144,21 @@ impl<T> Default for AsciiChart<T> {
 }
 
 impl<T> AsciiChart<T> {
-    /// An empty one.
+    /// Creates an empty chart.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With one more.
+    /// Adds a named histogram to the chart.
     #[must_use]
-    #[allow(clippy::should_implement_trait, reason = "the name is openraft's")]
+    #[allow(clippy::should_implement_trait, reason = "openraft calls the method by this name")]
     pub fn add(mut self, name: &str, histogram: Histogram<T>) -> Self {
         self.0.push((name.to_owned(), histogram));
         self
     }
 
-    /// What to print.
+    /// Returns a value that displays the chart.
     #[must_use]
     pub fn detailed(&self) -> &Self {
         self
@@ -168,7 +170,7 @@ impl<T> fmt::Display for AsciiChart<T> {
         for (name, histogram) in &self.0 {
             writeln!(f, "{name}")?;
             for (index, count) in histogram.counts.iter().enumerate().filter(|(_, count)| **count > 0) {
-                // At most fifty: one for each two percent.
+                // One character per two percent, so at most fifty.
                 let bar = usize::try_from(count.saturating_mul(50) / histogram.total.max(1)).unwrap_or_default();
                 writeln!(f, "{:>20} {count:>12} {}", least(index), "#".repeat(bar))?;
             }
@@ -182,7 +184,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_is_in_its_bucket() {
+    fn values_fall_within_bucket_bounds() {
         for value in
             (0..5_000).chain((3..64).flat_map(|bit| [(1 << bit) - 1, 1 << bit, (1 << bit) + 1])).chain([u64::MAX])
         {
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_off_by_an_eighth_at_most() {
+    fn percentile_error_is_at_most_one_eighth() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile(0.5), 0);
         (1..=10_000).for_each(|value| histogram.record(value));

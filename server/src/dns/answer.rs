@@ -1,11 +1,14 @@
-//! What a question about our zone, or the name of a ClusterIP, is answered, from one state: a pure function.
+//! Answers a query for the cluster zone, or a reverse lookup of a ClusterIP, as a pure function of one [`State`].
 //!
-//! Laws: total on any name and type; NXDOMAIN only for a name that is not there, NODATA for one that has no record of
-//! the type, both with the SOA; every answer bears the question's own spelling of the name; a look-up costs O(log
-//! objects) plus the endpoints of the one service asked about; at most [`MOST_RECORDS`] records.
+//! Invariants:
+//! - Every name and record type has an answer.
+//! - NXDOMAIN means that the name does not exist, and NODATA that it has no record of the type. Both include the SOA.
+//! - Answers preserve the case of the queried name.
+//! - A lookup costs O(log objects) plus the endpoints of the queried Service.
+//! - An answer has at most [`MAX_RECORDS`] records of each type.
 //!
-//! Rules beyond the specification (kubernetes/dns 1.1.0) are CoreDNS': SRV of a service's bare name, endpoint names of
-//! services with a ClusterIP, weights floor(100 / records).
+//! Behaviour beyond the specification (kubernetes/dns 1.1.0) follows CoreDNS: SRV records at a Service's bare name,
+//! endpoint names for Services with a ClusterIP, and SRV weights of floor(100 / records).
 
 use crate::dns::backends::{Backend, Behind, Port};
 use crate::dns::reverse;
@@ -20,52 +23,52 @@ use hickory_proto::rr::{Name, RData, Record, RecordType};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Version of the schema that `dns-version.<zone>` names.
+/// The schema version published in the TXT record of `dns-version.<zone>`.
 pub const SCHEMA_VERSION: &str = "1.1.0";
-/// A message holds no more address records than this.
+/// Maximum number of A, AAAA or SRV records in an answer, and of glue records.
 pub const MOST_RECORDS: usize = 4096;
 const VERSION_TTL_SECONDS: u32 = 28_800;
-/// Names that point at names of ours; a longer chain is a loop.
+/// Maximum length of a CNAME chain within the zone. A longer chain is treated as a loop.
 const LONGEST_CHAIN: usize = 8;
 const REFRESH_SECONDS: i32 = 7200;
 const RETRY_SECONDS: i32 = 1800;
 const EXPIRE_SECONDS: i32 = 86_400;
 
-/// A question.
+/// A DNS query.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// As asked; its case comes back.
+    /// The queried name. Its case is preserved in the answer.
     pub name: Name,
-    /// The type asked for.
+    /// The queried record type.
     pub kind: RecordType,
-    /// Where a list of alternatives starts, modulo its length: the message id, so that clients who take the first
-    /// one spread.
+    /// The offset by which record sets are rotated, modulo their length. It is set to the message ID, which balances
+    /// clients that always use the first record.
     pub turn: usize,
-    /// Address that the question was sent to: the name server's own.
+    /// The local address that received the query, used as the name server's address.
     pub server: Option<IpAddr>,
 }
 
-/// An answer, ready to be put into a message.
+/// The response code and record sections of a DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Answer {
-    /// `Refused` if the name is not ours.
+    /// The response code. `Refused` if the server is not authoritative for the name.
     pub code: ResponseCode,
-    /// Answers.
+    /// The answer section.
     pub answers: Vec<Record>,
-    /// The SOA of a negative answer.
+    /// The authority section, which holds the SOA of a negative answer.
     pub authority: Vec<Record>,
-    /// Addresses of the names in the answers.
+    /// The additional section, which holds the addresses of the names in the answers.
     pub additionals: Vec<Record>,
 }
 
 impl Answer {
-    /// An answer that is only a code.
+    /// Creates an answer with a response code and no records.
     #[must_use]
     pub fn code(code: ResponseCode) -> Self {
         Self { code, answers: Vec::new(), authority: Vec::new(), additionals: Vec::new() }
     }
 
-    /// Forbids to keep the answer: every time to live becomes 0.
+    /// Prevents caching by setting every TTL, including the SOA's negative-caching TTL, to 0.
     pub fn forbid_caching(&mut self) {
         let answers = self.answers.iter_mut().chain(&mut self.additionals);
         for record in answers.chain(&mut self.authority) {
@@ -77,7 +80,7 @@ impl Answer {
     }
 }
 
-/// Answers a question.
+/// Answers `query` from `state`, following CNAMEs within the zone.
 #[must_use]
 pub fn answer(zone: &Zone, state: &State, query: &Query) -> Answer {
     if matches!(query.kind, RecordType::AXFR | RecordType::IXFR) {
@@ -91,7 +94,7 @@ pub fn answer(zone: &Zone, state: &State, query: &Query) -> Answer {
     let mut name = query.name.clone();
     for _ in 0..LONGEST_CHAIN {
         let Some(place) = zone.place(&name) else {
-            // The end of a chain that leaves the zone; the client's resolver goes on from there.
+            // If a CNAME chain leaves the zone, the client's resolver continues from there.
             if whole.answers.is_empty() {
                 whole.code = ResponseCode::Refused;
             }
@@ -124,13 +127,13 @@ pub fn answer(zone: &Zone, state: &State, query: &Query) -> Answer {
     Answer::code(ResponseCode::ServFail)
 }
 
-/// What is at a name.
+/// The result of looking up one name.
 enum Found {
-    /// There is no such name.
+    /// The name does not exist.
     Nothing,
-    /// The name is there; no answers = none of the type.
+    /// The name exists. `answers` is empty if it has no record of the queried type.
     Records(Records),
-    /// The name is another's.
+    /// The name is a CNAME for this target.
     Alias(Name),
 }
 
@@ -140,7 +143,7 @@ struct Records {
     additionals: Vec<Record>,
 }
 
-/// The name is there, without a record of the type asked for.
+/// Returns NODATA: the name exists but has no record of the queried type.
 fn no_records() -> Found {
     Found::Records(Records::default())
 }
@@ -179,7 +182,8 @@ impl Lookup<'_> {
         }
     }
 
-    /// Records of the zone itself: of the type asked for, or for ANY of the first one (RFC 8482 4.1).
+    /// Returns the zone's own records of the queried type, if it is in `types`. For ANY, returns the first non-empty
+    /// record set (RFC 8482 4.1).
     fn of_types(&self, name: &Name, types: &[RecordType]) -> Found {
         let of_type = |kind: &RecordType| match kind {
             RecordType::SOA => vec![self.soa(name.clone())],
@@ -205,7 +209,7 @@ impl Lookup<'_> {
         Found::Records(Records { answers, additionals })
     }
 
-    /// The service of a ClusterIP. Other addresses are not ours, those of pods included.
+    /// Answers a reverse lookup of a ClusterIP. Addresses outside the Service ranges, including pod IPs, get REFUSED.
     fn name_of(&self, address: IpAddr) -> Answer {
         let ranges = self.state.settings().service_cidr.parse::<Cidrs>();
         let Some(range) = ranges.ok().and_then(|ranges| ranges.containing(address)) else {
@@ -263,7 +267,8 @@ impl Lookup<'_> {
         })
     }
 
-    /// A name of ports is there if a backend has such a port; only a whole one has records.
+    /// Looks up a `_<protocol>` or `_<port>._<protocol>` name. It exists if some backend has a matching port, but only
+    /// the form with a port name has records.
     fn ports(&self, name: &Name, backends: &[Backend], whole: bool) -> Found {
         let asked = matches!(self.query.kind, RecordType::SRV | RecordType::ANY);
         match (backends.is_empty(), whole && asked) {
@@ -316,7 +321,7 @@ impl Lookup<'_> {
     }
 
     fn soa(&self, owner: Name) -> Record {
-        // The revision modulo 2^32: a client can see how fresh an answer is.
+        // The serial is the revision modulo 2^32, so that a client can see how fresh an answer is.
         let serial = (self.state.revision() & u64::from(u32::MAX)) as u32;
         let soa = SOA::new(
             self.zone.name_server(),
@@ -339,7 +344,7 @@ impl Lookup<'_> {
     }
 }
 
-/// An address is no name to point at (as in CoreDNS).
+/// Resolves the target of an ExternalName Service. As in CoreDNS, an IP address is not a valid target.
 fn alias(external: &str) -> Found {
     if external.parse::<IpAddr>().is_ok() {
         return Found::Nothing;
@@ -383,7 +388,8 @@ mod tests {
         answer(&zone(), &sample::state(), &query(name, kind))
     }
 
-    /// The answer as text: code, then a line a record: `A type data`, with `+` for additionals and `~` for authority.
+    /// Renders an answer as text: the code, then one `name type data` line per record. Additional records are prefixed
+    /// with `+` and authority records with `~`.
     fn shown(answer: &Answer) -> String {
         let lines = |mark: &str, records: &[Record]| {
             let mut lines: Vec<String> = records
@@ -433,7 +439,7 @@ mod tests {
         check("_http._tcp.web.shop.svc", SRV, &["NOERROR", http, "+web.shop.svc.$ A 10.96.0.10"]);
         check("_http._tcp.web.shop.svc", A, &["NODATA"]);
         check("_tcp.web.shop.svc", SRV, &["NODATA"]);
-        // Its UDP port has no name, and so no SRV name.
+        // The UDP port is unnamed, so it has no SRV name.
         check("_udp.web.shop.svc", SRV, &["NXDOMAIN"]);
         check("_http._udp.web.shop.svc", SRV, &["NXDOMAIN"]);
         check("_https._tcp.web.shop.svc", SRV, &["NXDOMAIN"]);
@@ -447,13 +453,13 @@ mod tests {
                 "+web.shop.svc.$ A 10.96.0.10",
             ],
         );
-        // Endpoints by name, as CoreDNS; never one that is not ready.
+        // As in CoreDNS, endpoints have names, but only while they are ready.
         check("10-244-1-2.web.shop.svc", A, &["NOERROR", "10-244-1-2.web.shop.svc.$ A 10.244.1.2"]);
         check("10-244-1-9.web.shop.svc", A, &["NXDOMAIN"]);
     }
 
     #[test]
-    fn an_ipv6_cluster() {
+    fn ipv6_cluster() {
         let ask = |name, kind| shown(&answer(&zone(), &sample::state_v6(), &query(name, kind)));
         let address = "six.shop.svc.$ AAAA fd00:96::12";
         assert_eq!(ask("six.shop.svc", RecordType::AAAA), format!("NOERROR\n{address}"));
@@ -463,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dual_stack_cluster() {
+    fn dual_stack_cluster() {
         let ask = |name, kind| shown(&answer(&zone(), &sample::state_dual(), &query(name, kind)));
         let [four, six] = ["both.shop.svc.$ A 10.96.0.12", "both.shop.svc.$ AAAA fd00:96::12"];
         assert_eq!(ask("both.shop.svc", RecordType::A), format!("NOERROR\n{four}"));
@@ -486,7 +492,7 @@ mod tests {
         check("10-244-1-4.db.shop.svc", A, &["NOERROR", "10-244-1-4.db.shop.svc.$ A 10.244.1.4"]);
         check("10-244-1-4.db.shop.svc", AAAA, &["NODATA"]);
         check("fd00-244--0.db.shop.svc", AAAA, &["NOERROR", "fd00-244--0.db.shop.svc.$ AAAA fd00:244::"]);
-        // Named by its host name only; not ready; not there.
+        // An endpoint with a hostname has no dashed name; db-9 is not ready; db-7 does not exist.
         check("10-244-1-3.db.shop.svc", A, &["NXDOMAIN"]);
         check("db-9.db.shop.svc", A, &["NXDOMAIN"]);
         check("db-7.db.shop.svc", A, &["NXDOMAIN"]);
@@ -497,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_of_headless_services() {
+    fn headless_service_srv_records() {
         use RecordType::{A, SRV};
         check("_tcp.db.shop.svc", A, &["NODATA"]);
         let stats = "_stats._tcp.db.shop.svc.$ SRV 0 50 9000";
@@ -514,13 +520,13 @@ mod tests {
             ],
         );
         let all = ask("db.shop.svc", SRV);
-        assert_eq!(all.answers.len(), 5, "two names with two ports, one with one");
+        assert_eq!(all.answers.len(), 5, "two names with two ports each, and one name with one port");
         let weight = |record: &Record| matches!(&record.data, RData::SRV(srv) if srv.weight == 20 && srv.priority == 0);
         assert!(all.answers.iter().all(weight));
     }
 
     #[test]
-    fn names_of_the_zone() {
+    fn zone_structure_names() {
         use RecordType::{A, AAAA, ANY, NS, SOA as Soa, SRV, TXT};
         check(".", A, &["REFUSED"]);
         check("example.com.", A, &["REFUSED"]);
@@ -554,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_have_names() {
+    fn reverse_lookups() {
         use RecordType::{A, ANY, PTR};
         let name = "10.0.96.10.in-addr.arpa. PTR web.shop.svc.$";
         let soa = SOA.replace("~$", "~96.10.in-addr.arpa.");
@@ -562,7 +568,7 @@ mod tests {
         check("10.0.96.10.in-addr.arpa.", ANY, &["NOERROR", name]);
         check("10.0.96.10.in-addr.arpa.", A, &["NOERROR", &soa]);
         check("99.0.96.10.in-addr.arpa.", PTR, &["NXDOMAIN", &soa]);
-        // A pod's, a stranger's, and no address's.
+        // A pod IP, an address outside the cluster, and an incomplete address.
         check("2.1.244.10.in-addr.arpa.", PTR, &["REFUSED"]);
         check("1.2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
         check("0.96.10.in-addr.arpa.", PTR, &["REFUSED"]);
@@ -572,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases() {
+    fn external_name_services() {
         use RecordType::{A, CNAME, SRV};
         let ext = "ext.shop.svc.$ CNAME example.com.";
         check("ext.shop.svc", A, &["NOERROR", ext]);
@@ -589,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn the_questions_case_and_the_zones_ttl_come_back() {
+    fn preserves_query_case_and_uses_zone_ttl() {
         let found = ask("WeB.Shop.SVC.Cluster.LOCAL.", RecordType::A);
         assert_eq!(found.answers[0].name.to_ascii(), "WeB.Shop.SVC.Cluster.LOCAL.");
         assert_eq!(found.answers[0].ttl, 5);
@@ -600,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn alternatives_turn() {
+    fn rotates_record_sets() {
         let first = |turn| {
             let asked = Query { turn, ..query("many.shop.svc", RecordType::A) };
             let found = answer(&zone(), &sample::many(5), &asked).answers;
@@ -613,7 +619,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_is_bounded() {
+    fn limits_record_count() {
         let state = sample::many(6000);
         for (kind, weight) in [(RecordType::A, None), (RecordType::SRV, Some(1))] {
             let found = answer(&zone(), &state, &query("many.shop.svc", kind));
@@ -625,7 +631,7 @@ mod tests {
         }
     }
 
-    /// Labels that mean something, and some that don't.
+    /// Generates labels that exist in the schema or the sample state, and a few that do not.
     fn some_label() -> impl Strategy<Value = String> {
         prop::sample::select(vec![
             "web",
@@ -658,31 +664,31 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_question_has_a_sound_answer(labels in prop::collection::vec(some_label(), 0..7), kind in any::<u16>(), common in 0_usize..9, turn in any::<usize>()) {
+        fn answers_satisfy_invariants(labels in prop::collection::vec(some_label(), 0..7), kind in any::<u16>(), common in 0_usize..9, turn in any::<usize>()) {
             use RecordType::{A, AAAA, ANY, CNAME, NS, SOA, SRV, TXT};
             let kind = [A, AAAA, ANY, CNAME, NS, SOA, SRV, TXT].get(common).copied().unwrap_or(RecordType::from(kind));
             let name = labels.iter().map(String::as_str).chain(["cluster", "LOCAL"]).map(str::as_bytes);
-            let asked = Query { name: Name::from_labels(name).unwrap(), kind, turn, server: None };
+            let request = Query { name: Name::from_labels(name).unwrap(), kind, turn, server: None };
             let state = sample::state();
-            let found = answer(&zone(), &state, &asked);
-            prop_assert_eq!(&found, &answer(&zone(), &state, &asked));
-            let negative = found.answers.last().is_none_or(|last| last.record_type() == CNAME && kind != CNAME && kind != ANY);
-            let leaves = found.answers.last().is_some_and(|last| matches!(&last.data, RData::CNAME(to) if zone().place(to).is_none()));
-            match found.code {
-                ResponseCode::NoError | ResponseCode::NXDomain => prop_assert_eq!(found.authority.len(), usize::from(negative && !leaves)),
-                ResponseCode::ServFail | ResponseCode::Refused => prop_assert!(found.answers.is_empty()),
+            let response = answer(&zone(), &state, &request);
+            prop_assert_eq!(&response, &answer(&zone(), &state, &request));
+            let negative = response.answers.last().is_none_or(|last| last.record_type() == CNAME && kind != CNAME && kind != ANY);
+            let leaves_zone = response.answers.last().is_some_and(|last| matches!(&last.data, RData::CNAME(to) if zone().place(to).is_none()));
+            match response.code {
+                ResponseCode::NoError | ResponseCode::NXDomain => prop_assert_eq!(response.authority.len(), usize::from(negative && !leaves_zone)),
+                ResponseCode::ServFail | ResponseCode::Refused => prop_assert!(response.answers.is_empty()),
                 _ => prop_assert!(false),
             }
-            if let Some(first) = found.answers.first() {
-                prop_assert!(first.name.eq_case(&asked.name));
+            if let Some(first) = response.answers.first() {
+                prop_assert!(first.name.eq_case(&request.name));
             }
-            if found.code == ResponseCode::NXDomain && !labels.is_empty() {
-                // Nothing is below a name that isn't there (RFC 8020).
-                let deeper = Query { name: asked.name.prepend_label("x").unwrap(), ..asked.clone() };
+            if response.code == ResponseCode::NXDomain && !labels.is_empty() {
+                // No name exists below a nonexistent name (RFC 8020).
+                let deeper = Query { name: request.name.prepend_label("x").unwrap(), ..request.clone() };
                 prop_assert_eq!(answer(&zone(), &state, &deeper).code, ResponseCode::NXDomain);
             }
-            let lower = Query { name: asked.name.to_lowercase(), ..asked };
-            prop_assert_eq!(answer(&zone(), &state, &lower).code, found.code);
+            let lower = Query { name: request.name.to_lowercase(), ..request };
+            prop_assert_eq!(answer(&zone(), &state, &lower).code, response.code);
         }
     }
 }

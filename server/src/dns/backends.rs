@@ -1,6 +1,7 @@
-//! What stands behind the names of one service: its ClusterIPs, or its ready endpoints with names of their own. Pure.
+//! Pure lookups of what a Service's DNS names resolve to: its ClusterIPs, or its ready endpoints with their own names.
 //!
-//! INVARIANT: an endpoint that is not ready (`Endpoint::ready` counts publishNotReadyAddresses) is nowhere in here.
+//! Invariant: an endpoint that is not ready is never returned. `Endpoint::ready` already accounts for
+//! `publishNotReadyAddresses`.
 
 use crate::dns::zone::Zone;
 use crate::machine::State;
@@ -10,19 +11,19 @@ use hickory_proto::rr::Name;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
 
-/// An address that serves ports, and the name that stands for the address.
+/// An address with its DNS name and the ports that it serves.
 pub(super) struct Backend {
     pub name: Name,
     pub address: IpAddr,
     pub ports: Vec<NamedPort>,
 }
 
-/// A port of a backend.
+/// A port of a [`Backend`].
 #[derive(Clone)]
 pub(super) struct NamedPort {
-    /// Empty = without a name.
+    /// The lower-case port name, or empty if the port is unnamed.
     pub name: String,
-    /// Kubernetes' name of it.
+    /// The protocol as Kubernetes spells it, such as `TCP`.
     pub protocol: String,
     pub port: u16,
 }
@@ -34,22 +35,22 @@ impl NamedPort {
     }
 }
 
-/// Which ports of a service are asked about.
+/// Selects the ports of a Service that an SRV query refers to.
 #[derive(Clone, Copy)]
 pub(super) struct Port<'a> {
     pub protocol: &'a str,
-    /// `None` = any that has a name.
+    /// The port name, or `None` to match any named port.
     pub name: Option<&'a str>,
 }
 
 impl Port<'_> {
-    /// Unnamed ports have no SRV names.
+    /// Returns whether `port` is selected. Unnamed ports never match, because they have no SRV names.
     fn is(self, port: &NamedPort) -> bool {
         port.protocol == self.protocol && !port.name.is_empty() && self.name.is_none_or(|name| name == port.name)
     }
 }
 
-/// One service, and what may stand behind its names.
+/// Looks up the addresses and backends of one Service.
 pub(super) struct Behind<'a> {
     zone: &'a Zone,
     state: &'a State,
@@ -58,7 +59,7 @@ pub(super) struct Behind<'a> {
 }
 
 impl<'a> Behind<'a> {
-    /// The service; `None` = there is none.
+    /// Returns the lookup for the Service at `key`, or `None` if it does not exist.
     pub fn find(zone: &'a Zone, state: &'a State, key: &'a Key) -> Option<Self> {
         let service = state.get(key)?;
         service.as_service()?.spec.as_ref()?;
@@ -69,17 +70,17 @@ impl<'a> Behind<'a> {
         self.service.as_service()?.spec.as_ref()
     }
 
-    /// Its names stand for its endpoints rather than for a ClusterIP.
+    /// Returns whether the Service is headless, so that its name resolves to endpoints instead of a ClusterIP.
     pub fn is_headless(&self) -> bool {
         self.spec().is_some_and(|spec| spec.cluster_ip == "None")
     }
 
-    /// The name that its own one stands for, if it is another's.
+    /// Returns the CNAME target of an ExternalName Service.
     pub fn alias(&self) -> Option<&str> {
         self.spec().filter(|spec| spec.r#type == "ExternalName").map(|spec| spec.external_name.as_str())
     }
 
-    /// What its own name stands for: its ClusterIPs, or the ready endpoints of a headless one.
+    /// Returns the addresses of the Service's name: its ClusterIPs, or the ready endpoints if it is headless.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         if self.is_headless() {
             return self.ready(|_, address| Some(address)).into_iter().collect();
@@ -89,7 +90,7 @@ impl<'a> Behind<'a> {
         listed.filter_map(|address| address.parse().ok()).collect()
     }
 
-    /// The same with names and ports.
+    /// Returns the same addresses as [`Self::addresses`], with their names and ports.
     pub fn backends(&self) -> Vec<Backend> {
         if self.is_headless() {
             return self.ready(|endpoint, at| Some(self.backend(endpoint, at)));
@@ -101,7 +102,7 @@ impl<'a> Behind<'a> {
         self.addresses().into_iter().map(backend).collect()
     }
 
-    /// The backends that have such a port, each with only these.
+    /// Returns the backends that have a port matching `filter`, each with only its matching ports.
     pub fn backends_with(&self, port: Port<'_>) -> Vec<Backend> {
         let mut backends = if self.alias().is_some() { Vec::new() } else { self.backends() };
         for backend in &mut backends {
@@ -111,7 +112,7 @@ impl<'a> Behind<'a> {
         backends
     }
 
-    /// The ready endpoints that a label names.
+    /// Returns the ready endpoints whose hostname or dashed address is `label`.
     pub fn named(&self, label: &str) -> Vec<Backend> {
         if self.alias().is_some() {
             return Vec::new();
@@ -126,7 +127,7 @@ impl<'a> Behind<'a> {
         })
     }
 
-    /// What is made of the ready endpoints.
+    /// Applies `map` to each ready endpoint and collects the results that are `Some`.
     fn ready<T>(&self, of: impl Fn(&Endpoint, IpAddr) -> Option<T>) -> Vec<T> {
         let record = self.state.get(&Key::new(Kind::Endpoints, &*self.key.namespace, &*self.key.name));
         let record = record.as_ref().and_then(|object| object.as_endpoints());
@@ -145,7 +146,8 @@ impl<'a> Behind<'a> {
     }
 }
 
-/// The name of an endpoint without a host name: its address with dashes. A label may not end in one.
+/// Returns the DNS label of an endpoint without a hostname: its address with dashes as separators. A `0` is appended if
+/// necessary, because a label must not end in a dash.
 fn dashed(address: IpAddr) -> String {
     let mut label = address.to_string().replace(['.', ':'], "-");
     if label.ends_with('-') {
@@ -154,7 +156,7 @@ fn dashed(address: IpAddr) -> String {
     label
 }
 
-/// The address that a dashed label may stand for.
+/// Parses a dashed label back into an IP address.
 fn dashed_address(label: &str) -> Option<IpAddr> {
     let v4 = label.replace('-', ".").parse().ok();
     v4.or_else(|| label.replace('-', ":").parse::<Ipv6Addr>().ok().map(IpAddr::V6))
@@ -165,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dashes() {
+    fn dashed_labels_round_trip() {
         for (address, expect) in
             [("10.0.0.1", "10-0-0-1"), ("5678:abcd::1", "5678-abcd--1"), ("fd00::", "fd00--0"), ("::1", "--1")]
         {

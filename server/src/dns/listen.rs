@@ -1,9 +1,11 @@
-//! DNS sockets: UDP, one socket a core sharing the port, and TCP. Knows nothing of names or states.
+//! The DNS sockets: one UDP socket per core, sharing the port, and a TCP listener. This module has no lookup logic.
 //!
-//! hickory's own server loop is not used: bound to a wildcard address it replies from whatever address the route has,
-//! which clients of a host with several addresses drop; it starts a task for every packet and bounds neither these nor
-//! TCP connections. INVARIANT: a reply leaves from the address that its question was sent to; what is in flight is at
-//! most [`WAITING`] questions a socket and [`CONNECTIONS`] connections.
+//! hickory's server loop is not used, for two reasons. On a wildcard address it replies from the route's source
+//! address, so clients of a multi-homed host drop the reply. It also spawns a task per packet, and limits neither those
+//! tasks nor TCP connections.
+//!
+//! Invariants: a reply is sent from the address that received the query. At most [`MAX_PENDING_QUERIES`] queries per
+//! socket and [`MAX_TCP_CONNECTIONS`] connections are in flight.
 
 use crate::dns::message::{Question, Received, Via};
 use crate::dns::serve::{Answerer, DnsError};
@@ -23,24 +25,25 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Sockets that share the UDP port, at most.
+/// Maximum number of sockets that share the UDP port.
 const MOST_SOCKETS: usize = 8;
-/// Questions answered from one read, at most.
+/// Maximum number of queries answered from one linearizable read.
 const BATCH: usize = 64;
-/// Questions of one socket that wait for their read, at most; those beyond are told to ask another server.
+/// Maximum number of queries per socket that wait for a read. Further queries get SERVFAIL, so that clients try another
+/// server.
 const WAITING: usize = 8192;
-/// Largest request: more than a question with every option needs.
+/// Maximum request size in bytes. It exceeds the size of a query with every option set.
 const LARGEST_REQUEST: usize = 4096;
-/// Kernel buffer of a UDP socket, bytes: room for a burst.
+/// Size of a UDP socket's kernel buffers in bytes, large enough to absorb a burst.
 const KERNEL_BUFFER: usize = 1 << 20;
-/// TCP connections at a time.
+/// Maximum number of open TCP connections.
 const CONNECTIONS: usize = 256;
-/// A TCP connection without a question, or one that doesn't take its reply, is closed after this (RFC 7766 6.2.3).
+/// A TCP connection is closed if it sends no query, or does not read its reply, for this long (RFC 7766 6.2.3).
 const IDLE: Duration = Duration::from_secs(5);
-/// Pause after a failed accept: out of file descriptors, most likely.
+/// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const BREATH: Duration = Duration::from_millis(100);
 
-/// Open sockets.
+/// The bound UDP and TCP sockets.
 pub(super) struct Listeners {
     address: SocketAddr,
     tcp: TcpListener,
@@ -48,9 +51,9 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Opens them all or none.
+    /// Binds all sockets, or none if any of them fails.
     pub(super) fn open(listen: SocketAddr) -> Result<Self, DnsError> {
-        // TCP first and alone on its port, so that a second server is told instead of sharing the UDP port with us.
+        // Bind TCP first and exclusively, so that a second server gets an error instead of sharing the UDP port.
         let tcp = tcp_socket(listen).map_err(|error| refused(listen, "TCP", error))?;
         let address = tcp.local_addr().map_err(|error| refused(listen, "TCP", error))?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -59,13 +62,13 @@ impl Listeners {
         Ok(Self { address, tcp, udp })
     }
 
-    /// The address, with the port chosen for port 0.
+    /// Returns the bound address, including the port that was chosen for port 0.
     #[cfg(test)]
     pub(super) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Serves until a socket fails; dropping ends everything.
+    /// Serves until a socket fails. Dropping the future aborts all of its tasks.
     pub(super) async fn serve(self, answerer: Arc<Answerer>) -> Result<(), DnsError> {
         let mut tasks = JoinSet::new();
         for socket in self.udp {
@@ -83,13 +86,15 @@ impl Listeners {
 fn refused(address: SocketAddr, transport: &'static str, error: io::Error) -> DnsError {
     let hint = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "; another name server has the port (systemd-resolved? another fairlead?): stop it or choose another address with --listen-dns"
+            "; another DNS server, such as systemd-resolved or another fairlead, is using the port; stop it \
+                 or choose another address with --listen-dns"
         }
-        io::ErrorKind::AddrNotAvailable => "; no interface of this host has that address: correct --listen-dns",
+        io::ErrorKind::AddrNotAvailable => "; no interface of this host has that address; check --listen-dns",
         io::ErrorKind::PermissionDenied => {
-            "; ports below 1024 need root or CAP_NET_BIND_SERVICE: run as root or choose another port with --listen-dns"
+            "; ports below 1024 require root or CAP_NET_BIND_SERVICE; run as root or choose another port with \
+                 --listen-dns"
         }
-        _ => "; correct --listen-dns",
+        _ => "; check --listen-dns",
     };
     DnsError::Bind { address, transport, error, hint }
 }
@@ -107,7 +112,7 @@ fn udp_socket(listen: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(listen), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
     socket.set_nonblocking(true)?;
-    // The kernel grants what its limit allows.
+    // Best effort: the kernel caps the sizes at its own limits.
     let _ = socket.set_recv_buffer_size(KERNEL_BUFFER);
     let _ = socket.set_send_buffer_size(KERNEL_BUFFER);
     if listen.is_ipv4() {
@@ -159,10 +164,10 @@ async fn serve_udp(socket: UdpSocket, answerer: Arc<Answerer>) -> io::Result<()>
 
 type Datagram = (Vec<u8>, SocketAddr, Option<IpAddr>);
 
-/// What waits in the socket, up to a batch. A single bad datagram or an ICMP error is passed over.
+/// Receives up to [`MAX_BATCH`] queued datagrams, skipping invalid datagrams and ICMP errors.
 fn receive_some(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagram>> {
     let mut arrived = Vec::new();
-    // More turns than datagrams: errors of former replies come here too.
+    // Allow more attempts than datagrams, because errors caused by earlier replies are also delivered here.
     for _ in 0..2 * BATCH {
         match receive_one(socket, buffer) {
             Ok(Some(datagram)) => arrived.push(datagram),
@@ -189,7 +194,7 @@ fn receive_some(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<Vec<Datagra
 }
 
 fn receive_one(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<Datagram>, Errno> {
-    // Room for either family's packet information.
+    // Large enough for the packet info of either address family.
     let mut control = nix::cmsg_space!(libc::in6_pktinfo);
     let mut slices = [IoSliceMut::new(buffer)];
     let message =
@@ -198,7 +203,7 @@ fn receive_one(socket: &UdpSocket, buffer: &mut [u8]) -> Result<Option<Datagram>
     let server = message.cmsgs().ok().and_then(|mut all| all.find_map(|one| local_address(&one)));
     let whole = !message.flags.contains(MsgFlags::MSG_TRUNC);
     let length = message.bytes;
-    // Port 0 can't be replied to.
+    // A reply cannot be sent to port 0.
     let client = client.filter(|client| whole && client.port() != 0);
     Ok(client.and_then(|client| Some((buffer.get(..length)?.to_vec(), client, server))))
 }
@@ -218,7 +223,7 @@ fn local_address(message: &ControlMessageOwned) -> Option<IpAddr> {
     }
 }
 
-/// Sends a reply from the address that was asked. A reply that can't be sent is lost, as UDP may lose any.
+/// Sends a reply from the address that received the query. On failure the reply is dropped, which UDP permits.
 async fn send(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, Option<IpAddr>)) {
     let sent = socket.async_io(Interest::WRITABLE, || {
         let to = SockaddrStorage::from(client);
@@ -241,7 +246,7 @@ async fn send(socket: &UdpSocket, reply: &[u8], (client, server): (SocketAddr, O
         }
     });
     if let Err(error) = sent.await {
-        tracing::debug!(%client, %error, "a DNS reply could not be sent");
+        tracing::debug!(%client, %error, "failed to send a DNS reply");
     }
 }
 
@@ -256,7 +261,7 @@ async fn serve_tcp(listener: TcpListener, answerer: Arc<Answerer>) -> io::Result
         let (stream, client) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a DNS connection could not be accepted");
+                tracing::warn!(%error, "failed to accept a DNS connection");
                 tokio::time::sleep(BREATH).await;
                 continue;
             }
@@ -264,14 +269,14 @@ async fn serve_tcp(listener: TcpListener, answerer: Arc<Answerer>) -> io::Result
         let answerer = answerer.clone();
         conversations.spawn(async move {
             if let Err(error) = converse(stream, client, &answerer).await {
-                tracing::debug!(%client, %error, "a DNS connection ended");
+                tracing::debug!(%client, %error, "DNS connection failed");
             }
             drop(permit);
         });
     }
 }
 
-/// Answers one connection's questions in their order, until it is idle or closed.
+/// Answers the queries of one TCP connection in order, until it is idle or closed.
 async fn converse(mut stream: TcpStream, client: SocketAddr, answerer: &Answerer) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let server = stream.local_addr().ok().map(|address| address.ip());
@@ -294,7 +299,8 @@ async fn converse(mut stream: TcpStream, client: SocketAddr, answerer: &Answerer
     }
 }
 
-/// One message of a connection; `None` = it was closed between messages, or sends what no question needs.
+/// Reads one length-prefixed message. Returns `None` if the connection closed between messages or the message exceeds
+/// [`MAX_REQUEST_BYTES`].
 async fn framed(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     let mut length = [0; 2];
     if let Err(error) = stream.read_exact(&mut length).await {

@@ -1,8 +1,12 @@
-//! Bytes in, bytes out: reads a DNS message, says whether it needs a state, and writes the reply. Pure.
+//! Pure decoding of DNS requests and encoding of replies.
 //!
-//! Laws: total on any bytes; a reply fits the limit of its transport and of the client's EDNS, keeping as many answers
-//! as fit and saying so (TC); it has an OPT record exactly if the request had one; nothing but a query with one question
-//! is ever looked up; a response or a fragment of a header gets no reply at all.
+//! Invariants:
+//! - Any input is handled without panicking.
+//! - A reply fits the size limit of its transport and of the client's EDNS payload size. It contains as many answers as
+//!   fit, and sets TC if some were omitted.
+//! - A reply to a well-formed query has an OPT record if and only if the request had one.
+//! - Only a standard query with exactly one question is looked up.
+//! - Responses and incomplete headers get no reply.
 
 use crate::dns::answer::{Answer, Query, answer};
 use crate::dns::reverse;
@@ -17,67 +21,67 @@ use hickory_server::server::Request;
 use hickory_server::zone_handler::MessageResponseBuilder;
 use std::net::{IpAddr, SocketAddr};
 
-/// Largest UDP reply, bytes: what passes every path without fragments (DNS flag day 2020).
+/// Maximum size of a UDP reply in bytes, chosen to avoid IP fragmentation (DNS flag day 2020).
 pub const LARGEST_UDP: u16 = 1232;
-/// Largest UDP reply to a client without EDNS (RFC 1035 4.2.1).
+/// Maximum size of a UDP reply to a client without EDNS, in bytes (RFC 1035 4.2.1).
 const LARGEST_PLAIN_UDP: u16 = 512;
-/// Option code of extended errors (RFC 8914).
+/// The EDNS option code of extended DNS errors (RFC 8914).
 const EXTENDED_ERROR: u16 = 15;
 const STALE_ANSWER: u16 = 3;
 const NOT_READY: u16 = 14;
 const STALE_NXDOMAIN: u16 = 19;
 const NO_REACHABLE_AUTHORITY: u16 = 22;
 
-/// How a message came.
+/// The addresses and transport over which a message arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct Via {
-    /// Who sent it.
+    /// The client's address.
     pub client: SocketAddr,
     /// UDP or TCP.
     pub protocol: Protocol,
-    /// Address that it was sent to; `None` = unknown.
+    /// The local address that received the message, if known.
     pub server: Option<IpAddr>,
 }
 
-/// What to do with a message.
+/// The action to take for a received message.
 #[derive(Debug)]
 pub enum Received {
-    /// Nothing: not a request.
+    /// Drop the message, because it is not a request.
     Ignore,
-    /// Send these bytes; no state is needed.
+    /// Send this reply, which did not require a lookup.
     Reply(Vec<u8>),
-    /// Look it up and reply.
+    /// Look up the question and reply.
     Question(Box<Question>),
 }
 
-/// A question about our zone, or an address.
+/// A valid query for a name in the cluster zone, or a reverse lookup.
 #[derive(Debug)]
 pub struct Question {
     request: Request,
     query: Query,
 }
 
-/// What a question is answered from.
+/// The state from which a [`Question`] is answered.
 #[derive(Clone, Copy, Debug)]
 pub enum View<'a> {
-    /// A state no older than the question.
+    /// A state that includes every write acknowledged before the query arrived.
     Fresh(&'a State),
-    /// A state that may be older: no quorum.
+    /// A state that may be out of date because there is no quorum.
     Stale(&'a State),
-    /// No state to answer from.
+    /// No state is available.
     Nothing(Lack),
 }
 
-/// Why there is no state.
+/// The reason why no state is available to answer from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lack {
-    /// No quorum, and the policy forbids older answers, or theirs are too old.
+    /// There is no quorum, and stale answers are disabled or the local state is too old.
     NoQuorum,
-    /// More questions than can be served.
+    /// Too many queries are pending.
     Overload,
 }
 
-/// Reads a message.
+/// Decodes a message and decides how to respond to it.
 #[must_use]
 pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
     let Ok(header) = Header::read(&mut BinDecoder::new(&bytes)) else {
@@ -90,7 +94,7 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
     if metadata.op_code != OpCode::Query {
         return Received::Reply(bare_reply(&metadata, ResponseCode::NotImp));
     }
-    // Before decoding: the decoder makes room for as many questions as the header claims.
+    // Check this before decoding, because the decoder allocates space for as many questions as the header claims.
     if header.counts.queries != 1 {
         return Received::Reply(bare_reply(&metadata, ResponseCode::FormErr));
     }
@@ -103,7 +107,7 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
     if request.version() > 0 {
         return Received::Reply(write(&request, &Answer::code(ResponseCode::BADVERS), None));
     }
-    // Which addresses are ours is for the state to say.
+    // Accept every reverse name here: the Service ranges are only known from the state.
     let known = zone.place(asked.name()).is_some() || reverse::address(asked.name()).is_some();
     let ours = known && asked.query_class() == DNSClass::IN;
     if !ours {
@@ -118,11 +122,11 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
     Received::Question(Box::new(Question { request, query }))
 }
 
-/// Answers a question: the bytes to send, and their code.
+/// Answers `question` from `view`, and returns the encoded reply and its response code.
 #[must_use]
 pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, ResponseCode) {
     let (answer, error) = match view {
-        // Without a cluster nothing is known not to exist.
+        // Before the cluster is initialized, NXDOMAIN would wrongly claim that a name does not exist.
         View::Fresh(state) | View::Stale(state) if state.settings().cluster_id.is_empty() => {
             (Answer::code(ResponseCode::ServFail), Some(NOT_READY))
         }
@@ -142,18 +146,18 @@ pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, Resp
     (write(&question.request, &answer, error), answer.code)
 }
 
-/// A reply that has only a header: for what can't be understood.
+/// Encodes a header-only reply, for a request that cannot be processed.
 fn bare_reply(request: &Metadata, code: ResponseCode) -> Vec<u8> {
     let mut metadata = Metadata::response_from_request(request);
     metadata.response_code = code;
     let header = Header { metadata, counts: HeaderCounts::default() };
     let mut bytes = Vec::with_capacity(12);
-    // Twelve bytes into an unbounded vector: there is nothing to fail.
+    // Writing twelve bytes to a `Vec` cannot fail.
     let _ = header.emit(&mut BinEncoder::new(&mut bytes));
     bytes
 }
 
-/// Encodes a reply within the client's limits.
+/// Encodes a reply within the client's size limit.
 fn write(request: &Request, answer: &Answer, error: Option<u16>) -> Vec<u8> {
     let edns = request.edns.as_ref().map(|asked| reply_edns(asked, error));
     let limit = match (request.protocol(), &request.edns) {
@@ -166,12 +170,12 @@ fn write(request: &Request, answer: &Answer, error: Option<u16>) -> Vec<u8> {
     metadata.authoritative = matches!(answer.code, ResponseCode::NoError | ResponseCode::NXDomain);
     let mut parts = Parts { answers: &answer.answers, authority: &answer.authority, additionals: &answer.additionals };
     if parts.len() > 1 {
-        // Measured without the OPT record, whose room is kept: it comes last and must not be what is cut.
+        // Reserve space for the OPT record: it is encoded last and must not be truncated.
         let room = limit.saturating_sub(edns.as_ref().map_or(0, encoded_len));
         let Some((_, fit)) = encode(request, &metadata, &parts, (None, room)) else {
             return bare_reply(&request.metadata, ResponseCode::ServFail);
         };
-        // Glue that doesn't fit is no truncation (RFC 2181 9).
+        // Omitting glue records does not count as truncation (RFC 2181 9).
         metadata.truncation =
             usize::from(fit.answers) < parts.answers.len() || usize::from(fit.authorities) < parts.authority.len();
         parts = parts.first(fit);
@@ -204,7 +208,7 @@ impl<'a> Parts<'a> {
     }
 }
 
-/// Encodes what fits; `None` if not even the question does.
+/// Encodes as many records as fit in `limit` bytes. Returns `None` if even the question does not fit.
 fn encode(
     request: &Request,
     metadata: &Metadata,
@@ -223,7 +227,7 @@ fn encode(
 fn reply_edns(asked: &Edns, error: Option<u16>) -> Edns {
     let mut edns = Edns::new();
     edns.set_max_payload(LARGEST_UDP);
-    edns.set_dnssec_ok(asked.flags().dnssec_ok); // copied (RFC 3225 3)
+    edns.set_dnssec_ok(asked.flags().dnssec_ok); // The DO bit is copied from the request (RFC 3225 3).
     if let Some(code) = error {
         let option = EdnsOption::Unknown(EXTENDED_ERROR, code.to_be_bytes().to_vec());
         edns.options_mut().insert(option);
@@ -244,7 +248,7 @@ fn encoded_len(edns: &Edns) -> u16 {
 mod tests {
     use super::*;
     use crate::dns::sample;
-    use hickory_proto::op::{Message, Query as Asked};
+    use hickory_proto::op::{Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RData, RecordType};
     use proptest::prelude::*;
 
@@ -260,7 +264,7 @@ mod tests {
         let mut message = Message::query();
         message.metadata.id = 4711;
         message.metadata.recursion_desired = true;
-        message.add_query(Asked::query(Name::from_ascii(name).unwrap(), kind));
+        message.add_query(WireQuery::query(Name::from_ascii(name).unwrap(), kind));
         message
     }
 
@@ -295,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_repeats_the_question_and_says_who_speaks() {
+    fn reply_echoes_question_and_is_authoritative() {
         let asked = request("Web.SHOP.svc.Cluster.local.", RecordType::A);
         let (reply, _) = exchange(&asked, View::Fresh(&sample::state()), Protocol::Udp);
         assert_eq!(reply.metadata.id, 4711);
@@ -308,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_question_of_ours() {
+    fn rejects_foreign_and_unsupported_queries() {
         let state = sample::state();
         let code = |message: &Message| exchange(message, View::Fresh(&state), Protocol::Udp).0.metadata.response_code;
         assert_eq!(code(&request("example.com.", RecordType::A)), ResponseCode::Refused);
@@ -331,14 +335,14 @@ mod tests {
     }
 
     #[test]
-    fn replies_to_nobody() {
+    fn ignores_non_requests_and_rejects_bad_counts() {
         let state = sample::state();
         let mut response = request("web.shop.svc.cluster.local.", RecordType::A);
         response.metadata.message_type = MessageType::Response;
         for bytes in [vec![], vec![0; 11], response.to_vec().unwrap()] {
             assert_eq!(exchange_bytes(bytes, View::Fresh(&state), Protocol::Udp), None);
         }
-        // A header that promises 65535 questions, and one that promises records which don't come.
+        // One header claims 65535 questions; the other claims records that are missing.
         for counts in [[0xff, 0xff, 0, 0, 0, 0, 0, 0], [0, 1, 0xff, 0xff, 0, 0, 0xff, 0xff]] {
             let bytes = [&[0x12, 0x34, 1, 0][..], &counts].concat();
             let reply = exchange_bytes(bytes, View::Fresh(&state), Protocol::Udp).unwrap();
@@ -347,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_fits_and_says_what_it_left_out() {
+    fn truncates_reply_to_size_limit() {
         let state = sample::many(300);
         let view = View::Fresh(&state);
         let asked = request("many.shop.svc.cluster.local.", RecordType::A);
@@ -366,7 +370,7 @@ mod tests {
         let (whole, _) = exchange(&edns(asked, 1232), view, Protocol::Tcp);
         assert!(!whole.metadata.truncation);
         assert_eq!(whole.answers.len(), 300);
-        // Glue that doesn't fit is left out without a word.
+        // Glue that does not fit is omitted without setting TC.
         let few = sample::many(4);
         let (srv, size) = exchange(
             &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
@@ -375,7 +379,7 @@ mod tests {
         );
         assert_eq!((srv.answers.len(), srv.metadata.truncation), (4, false));
         assert!(size <= 512);
-        // More than a TCP message holds.
+        // More records than fit in a TCP message.
         let most = sample::many(6000);
         let (reply, size) = exchange(
             &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
@@ -390,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_fresh_state() {
+    fn stale_or_missing_state_sets_extended_error() {
         let (state, nobody) = (sample::state(), State::default());
         let web = || edns(request("web.shop.svc.cluster.local.", RecordType::A), 1232);
         let none = || edns(request("none.shop.svc.cluster.local.", RecordType::A), 1232);
@@ -410,7 +414,7 @@ mod tests {
             let records = reply.answers.iter().chain(&reply.authorities);
             assert!(records.into_iter().all(|record| (record.ttl == 0) == stale));
         }
-        // A client without EDNS gets the same answer without the mark.
+        // A client without EDNS gets the same answer, without the extended error.
         let (reply, _) =
             exchange(&request("web.shop.svc.cluster.local.", RecordType::A), View::Stale(&state), Protocol::Udp);
         assert_eq!((reply.answers[0].ttl, reply.edns), (0, None));
@@ -418,7 +422,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_get_a_readable_reply_or_none(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_get_valid_reply_or_none(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let state = sample::state();
             if let Some(reply) = exchange_bytes(bytes.clone(), View::Fresh(&state), Protocol::Udp) {
                 prop_assert_eq!(&reply[..2], &bytes[..2]);
@@ -427,11 +431,11 @@ mod tests {
         }
 
         #[test]
-        fn a_damaged_question_gets_a_readable_reply_or_none(
+        fn corrupted_query_gets_matching_reply_or_none(
             damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6),
             cut in any::<prop::sample::Index>(),
             with_edns in any::<bool>(),
-            whole in any::<bool>(),
+            full_length in any::<bool>(),
         ) {
             let message = request("_stats._tcp.db.shop.svc.cluster.local.", RecordType::SRV);
             let message = if with_edns { edns(message, 1232) } else { message };
@@ -440,7 +444,7 @@ mod tests {
                 let at = at.index(bytes.len());
                 bytes[at] = byte;
             }
-            if !whole {
+            if !full_length {
                 bytes.truncate(cut.index(bytes.len()));
             }
             let state = sample::state();

@@ -1,9 +1,15 @@
-//! DNS for the cluster's zone and its ClusterIPs: `zone` and `reverse` say what a name means, `answer` looks it up in a state
-//! (`backends`: one service), `message` turns bytes into bytes (all pure); `serve` decides which snapshot a message is answered from, `listen` has
-//! the sockets.
+//! The authoritative DNS server for the cluster zone and for reverse lookups of ClusterIPs.
 //!
-//! A message is answered from one snapshot, of a revision no older than every write that was acknowledged before the
-//! message arrived; without a quorum, from the local one and marked so, or not at all (`StalePolicy`).
+//! - `zone` and `reverse` parse names.
+//! - `answer` looks a name up in the state, using `backends` for the data of one Service.
+//! - `message` decodes requests and encodes responses.
+//! - `serve` chooses the snapshot to answer from.
+//! - `listen` owns the sockets.
+//!
+//! All but the last two are pure.
+//!
+//! Each query is answered from one snapshot that includes every write acknowledged before the query arrived. Without a
+//! quorum, [`StalePolicy`] decides whether it fails or is answered from the local snapshot and marked stale.
 
 pub mod answer;
 mod backends;

@@ -1,20 +1,22 @@
-//! Names of addresses: `10.0.96.10.in-addr.arpa` (RFC 1035 3.5), and the same in nibbles below `ip6.arpa` (RFC 3596 2.5). Pure.
+//! Pure parsing of reverse DNS names, such as `10.0.96.10.in-addr.arpa` (RFC 1035 3.5) and the nibble format under
+//! `ip6.arpa` (RFC 3596 2.5).
 //!
-//! Law: a name has an address only if it is that address's name, whatever its case; a part of an address is nobody's.
+//! Invariant: only the canonical reverse name of a complete address is accepted, in any letter case.
 
 use hickory_proto::rr::Name;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// The address that a name stands for; `None` = it is no address's name.
+/// Returns the address whose reverse name is `name`, if there is one.
 #[must_use]
 pub fn address(name: &Name) -> Option<IpAddr> {
     let address = name.parse_arpa_name().ok()?.addr();
     (Name::from(address) == *name).then_some(address)
 }
 
-/// The zone that an address's name is in, if each zone holds as much of a range as names can tell apart: of 10.96.0.0/12
-/// sixteen, `96.10.in-addr.arpa` the first.
+/// Returns the reverse zone that contains `address`, with the prefix of `range` rounded up to a label boundary.
+///
+/// For example, 10.96.0.0/12 consists of sixteen zones, of which `96.10.in-addr.arpa` is the first.
 #[must_use]
 pub fn zone(range: IpNet, address: IpAddr) -> Name {
     let name = Name::from(address);
@@ -27,13 +29,13 @@ mod tests {
     use super::*;
 
     fn named(text: &str) -> Option<String> {
-        // As a question has them: no label is malformed.
+        // Build the name from raw labels, as in a decoded query, so that no label is rejected as malformed.
         let labels = text.split('.').filter(|label| !label.is_empty()).map(str::as_bytes);
         address(&Name::from_labels(labels).unwrap()).map(|address| address.to_string())
     }
 
     #[test]
-    fn only_a_whole_address_has_a_name() {
+    fn parses_only_complete_canonical_names() {
         let six = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
         for (name, address) in [
             ("10.0.96.10.in-addr.arpa.", Some("10.96.0.10")),
@@ -54,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_has_zones_at_the_borders_of_labels() {
+    fn zone_rounds_prefix_up_to_label_boundary() {
         for (range, address, expect) in [
             ("10.96.0.0/12", "10.97.0.10", "97.10.in-addr.arpa."),
             ("10.96.0.0/16", "10.96.0.10", "96.10.in-addr.arpa."),

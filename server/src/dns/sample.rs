@@ -1,4 +1,4 @@
-//! A small cluster for the tests of DNS: every shape of service, with endpoints written by hand.
+//! Sample cluster states for the DNS tests, covering every type of Service, with explicitly listed endpoints.
 
 use crate::machine::{FORMAT_VERSION, Snapshot, State};
 use fairlead_proto::internal::v1::{StateMeta, StateRecord, state_record};
@@ -7,16 +7,18 @@ use fairlead_proto::v1::{
 };
 use std::sync::Arc;
 
-/// Beyond 2^32, to see the SOA's serial wrap.
+/// The revision of the sample states. It exceeds 2^32 to test that the SOA serial wraps.
 pub const REVISION: u64 = (1 << 32) + 77;
 
-/// Namespace `shop` with:
-/// - `web`: 10.96.0.10, port http 80/TCP and an unnamed 53/UDP; ready endpoint 10.244.1.2, and one not ready;
-/// - `empty`: 10.96.0.11, port http, no endpoints;
-/// - `db`: headless, ports pg 5432/TCP and stats 9000/TCP; `db-0` at 10.244.1.3 and fd00:244::3, 10.244.1.4 and
-///   fd00:244:: without host names, the latter without stats; one not ready;
-/// - `quiet`: headless, one endpoint, not ready; `plain`: headless without ports, one endpoint;
-/// - `ext` → example.com, `near` → web, `round` → itself, `number` → 192.0.2.1 (ExternalNames).
+/// Returns a state with these Services in the namespace `shop`:
+/// - `web`: 10.96.0.10, with port http 80/TCP and an unnamed 53/UDP. Endpoint 10.244.1.2 is ready and another is not.
+/// - `empty`: 10.96.0.11, with port http and no endpoints.
+/// - `db`: headless, with ports pg 5432/TCP and stats 9000/TCP. `db-0` is at 10.244.1.3 and fd00:244::3. 10.244.1.4 and
+///   fd00:244:: have no hostname, and the latter has no stats port. One more endpoint is not ready.
+/// - `quiet`: headless, with one endpoint that is not ready.
+/// - `plain`: headless, with no ports and one endpoint.
+/// - ExternalName Services: `ext` → example.com, `near` → `web`, `round` → itself, `lost` → a nonexistent Service, and
+///   `number` → 192.0.2.1.
 pub fn state() -> State {
     let ready = |address: &str, hostname: &str, ports: &[(&str, i32)]| endpoint(address, hostname, ports, true);
     let pg = [("pg", 5432), ("stats", 9000)];
@@ -51,18 +53,18 @@ pub fn state() -> State {
     of("10.96.0.0/12", objects)
 }
 
-/// An IPv6 cluster: in `shop`, service `six` at fd00:96::12, port https 443.
+/// Returns an IPv6 cluster with the Service `shop/six` at fd00:96::12, port https 443.
 pub fn state_v6() -> State {
     of("fd00:96::/112", vec![namespace("shop"), service("six", &["fd00:96::12"], &[("https", "TCP", 443)])])
 }
 
-/// A dual-stack cluster: in `shop`, service `both` at 10.96.0.12 and fd00:96::12, port https 443.
+/// Returns a dual-stack cluster with the Service `shop/both` at 10.96.0.12 and fd00:96::12, port https 443.
 pub fn state_dual() -> State {
     let both = service("both", &["10.96.0.12", "fd00:96::12"], &[("https", "TCP", 443)]);
     of("10.96.0.0/12,fd00:96::/112", vec![namespace("shop"), both])
 }
 
-/// A headless service `many` in `shop` with this many ready endpoints, beside nothing else.
+/// Returns a cluster with only the headless Service `shop/many`, which has `ready_count` ready endpoints.
 pub fn many(endpoints_ready: u32) -> State {
     let address = |i: u32| std::net::Ipv4Addr::from(0x0af4_0000 + i).to_string();
     let all = (1..=endpoints_ready).map(|i| endpoint(&address(i), "", &[("http", 80)], true));
@@ -72,7 +74,7 @@ pub fn many(endpoints_ready: u32) -> State {
     )
 }
 
-/// A snapshot of a state, without history.
+/// Wraps `state` in a snapshot without history.
 pub fn snapshot(state: State) -> Arc<Snapshot> {
     Arc::new(Snapshot { state, ..Snapshot::default() })
 }

@@ -1,8 +1,8 @@
-//! Which snapshot a question is answered from, and for how long a server without a quorum may go on.
+//! Chooses the snapshot from which queries are answered, and limits how long stale answers are served without a quorum.
 //!
-//! INVARIANT: a read is asked for after the questions that it serves have arrived, so that its snapshot holds every
-//! write acknowledged before them. Without one within [`READ_WAIT`] the policy decides; a missing state is never taken
-//! for an empty one.
+//! Invariant: a read starts only after the queries that it serves have arrived, so its snapshot includes every write
+//! acknowledged before them. If it does not complete within [`READ_WAIT`], the [`StalePolicy`] applies. A missing state
+//! is never treated as an empty one.
 
 use crate::dns::listen::Listeners;
 use crate::dns::message::{Lack, Question, Received, Via, View, receive, reply};
@@ -17,43 +17,43 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How long questions wait for a linearizable read.
+/// How long queries wait for a linearizable read.
 pub const READ_WAIT: Duration = Duration::from_millis(500);
-/// How often the age of the local snapshot is measured when nobody asks.
+/// Interval of the background reads that confirm the local snapshot even when there are no queries.
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
-/// A linearizable read: a snapshot that holds every write acknowledged before the call.
+/// Performs a linearizable read, returning a snapshot that includes every write acknowledged before the call.
 pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<Snapshot>, ReadFailed>> + Send + Sync>;
-/// The newest snapshot that this server has; `None`: it has none yet.
+/// Returns this server's latest snapshot, or `None` if it has none yet.
 pub type LocalFn = Arc<dyn Fn() -> Option<Arc<Snapshot>> + Send + Sync>;
 
-/// Why there is no linearizable read.
+/// The error of a failed linearizable read.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct ReadFailed(pub String);
 
-/// What happens to questions when there is no quorum.
+/// How queries are answered when there is no quorum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StalePolicy {
-    /// Answers from the local snapshot, not to be cached and marked stale, until it may be older than `max_stale`.
+    /// Answer from the local snapshot, with a TTL of 0 and marked stale, for up to [`Config::max_stale`].
     #[default]
     ServeStale,
-    /// SERVFAIL.
+    /// Answer with SERVFAIL.
     Strict,
 }
 
-/// What the DNS server is told.
+/// Configuration of the DNS server.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// UDP and TCP.
+    /// The listen address, for both UDP and TCP.
     pub listen: SocketAddr,
     /// The zone, e.g. `cluster.local`.
     pub zone: String,
-    /// Time to live of answers, seconds.
+    /// The TTL of answers, in seconds.
     pub ttl_seconds: u32,
-    /// Without a quorum.
+    /// How queries are answered without a quorum.
     pub stale: StalePolicy,
-    /// The oldest that a stale answer may be.
+    /// The maximum age of the snapshot behind a stale answer.
     pub max_stale: Duration,
 }
 
@@ -69,45 +69,45 @@ impl Default for Config {
     }
 }
 
-/// Why the DNS server doesn't start or ends.
+/// An error that prevents the DNS server from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum DnsError {
-    /// The zone is no domain name.
+    /// The zone is not a valid domain name.
     #[error(transparent)]
     Zone(#[from] BadZone),
-    /// The address can't be opened.
+    /// A socket could not be bound.
     #[error("can't listen on {address} for DNS ({transport}): {error}{hint}")]
     Bind {
-        /// The address asked for.
+        /// The requested listen address.
         address: SocketAddr,
         /// UDP or TCP.
         transport: &'static str,
-        /// The system's error.
+        /// The underlying I/O error.
         error: std::io::Error,
-        /// What to do about it.
+        /// Advice for the operator, appended to the message.
         hint: &'static str,
     },
-    /// A socket failed beyond repair.
-    #[error("DNS on {address}: {error}")]
+    /// A socket failed with an unrecoverable error.
+    #[error("DNS server on {address} failed: {error}")]
     Socket {
-        /// The address served.
+        /// The listen address.
         address: SocketAddr,
-        /// The system's error.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
 }
 
-/// A DNS server whose sockets are open.
+/// A DNS server with bound sockets.
 pub struct Server {
     listeners: Listeners,
     answerer: Arc<Answerer>,
 }
 
 impl Server {
-    /// Opens the sockets.
+    /// Binds the sockets.
     ///
     /// # Errors
-    /// [`DnsError`]: a bad zone, an address in use.
+    /// Returns a [`DnsError`] if the zone is invalid or the address cannot be bound.
     pub fn open(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, DnsError> {
         let listeners = Listeners::open(config.listen)?;
         Ok(Self { listeners, answerer: Arc::new(Answerer::new(config, read, local)?) })
@@ -116,7 +116,7 @@ impl Server {
     /// Serves until cancelled.
     ///
     /// # Errors
-    /// [`DnsError`]: a socket that failed.
+    /// Returns [`DnsError::Socket`] if a socket fails.
     pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
         let measured = self.answerer.clone().measure();
         tokio::select! {
@@ -127,18 +127,18 @@ impl Server {
     }
 }
 
-/// Answers messages, whatever socket they come from.
+/// Answers DNS messages, independently of the transport.
 pub(super) struct Answerer {
     zone: Zone,
     stale: StalePolicy,
     max_stale: Duration,
     read: ReadFn,
     local: LocalFn,
-    /// When the local snapshot was last known to be the newest: before the last read that succeeded was asked for.
+    /// The start time of the last successful read, which is when the local snapshot was last known to be current.
     fresh_at: Mutex<Instant>,
 }
 
-/// A snapshot and whether it is known to be new enough.
+/// A snapshot and its freshness. This is the owned form of [`View`].
 enum Seen {
     Fresh(Arc<Snapshot>),
     Stale(Arc<Snapshot>),
@@ -163,17 +163,17 @@ impl Answerer {
             max_stale: config.max_stale,
             read,
             local,
-            // A restarted server can't know how old its disk is; it counts from its start.
+            // A restarted server cannot know the age of its stored state, so it counts from start-up.
             fresh_at: Mutex::new(Instant::now()),
         })
     }
 
-    /// Reads a message that has arrived.
+    /// Decodes a received message.
     pub(super) fn receive(&self, bytes: Vec<u8>, via: Via) -> Received {
         receive(&self.zone, bytes, via)
     }
 
-    /// Answers questions that have all arrived, from one snapshot.
+    /// Answers a batch of queries from one snapshot. All of them must have arrived before the call.
     pub(super) async fn replies(&self, questions: &[Question]) -> Vec<Vec<u8>> {
         let begun = Instant::now();
         let seen = self.see().await;
@@ -182,7 +182,7 @@ impl Answerer {
         replies
     }
 
-    /// Tells the clients to ask another server.
+    /// Answers a batch of queries with SERVFAIL, so that the clients try another server.
     pub(super) fn overloaded(&self, questions: &[Question]) -> Vec<Vec<u8>> {
         metrics::counter!("fairlead_dns_overload_total").increment(questions.len() as u64);
         self.write(questions, &Seen::Nothing(Lack::Overload))
@@ -218,7 +218,7 @@ impl Answerer {
         if mutant::is_on(Mutant::DnsUnmarked) { Seen::Fresh(snapshot) } else { Seen::Stale(snapshot) }
     }
 
-    /// How long ago the local snapshot was known to be the newest.
+    /// Returns the time since the local snapshot was last known to be current.
     fn age(&self) -> Duration {
         let fresh_at = *self.fresh_at.lock().unwrap_or_else(PoisonError::into_inner);
         fresh_at.elapsed()
@@ -229,7 +229,7 @@ impl Answerer {
         *fresh_at = fresh.max(*fresh_at);
     }
 
-    /// Measures the local snapshot's age without questions, so that an idle server doesn't take itself for stale.
+    /// Reads periodically to confirm the local snapshot, so that an idle server does not consider it too old.
     async fn measure(self: Arc<Self>) {
         let every = MEASURE_EVERY.min(self.max_stale / 4).max(Duration::from_millis(100));
         loop {
@@ -258,13 +258,13 @@ mod tests {
     use super::*;
     use crate::dns::sample;
     use crate::machine::State;
-    use hickory_proto::op::{Edns, Message, Query as Asked};
+    use hickory_proto::op::{Edns, Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RecordType};
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::{TcpStream, UdpSocket};
 
-    /// A cluster whose quorum can be taken away, and a DNS server on it.
+    /// A DNS server backed by a fake cluster whose quorum can be switched off.
     struct Served {
         address: SocketAddr,
         quorum: Arc<AtomicBool>,
@@ -304,7 +304,7 @@ mod tests {
         async fn udp_at(&self, server: SocketAddr, name: &str) -> Message {
             let any: SocketAddr = if server.is_ipv4() { "127.0.0.1:0" } else { "[::1]:0" }.parse().unwrap();
             let socket = UdpSocket::bind(any).await.unwrap();
-            // A connected socket takes replies from the address it asked and from no other.
+            // A connected socket accepts replies only from the address that it queried.
             socket.connect(server).await.unwrap();
             socket.send(&request(name).to_vec().unwrap()).await.unwrap();
             let mut buffer = [0; 2048];
@@ -325,7 +325,7 @@ mod tests {
 
     fn request(name: &str) -> Message {
         let mut message = Message::query();
-        message.add_query(Asked::query(Name::from_ascii(name).unwrap(), RecordType::A));
+        message.add_query(WireQuery::query(Name::from_ascii(name).unwrap(), RecordType::A));
         message.set_edns(Edns::new());
         message
     }
@@ -333,7 +333,7 @@ mod tests {
     async fn tcp_exchange(stream: &mut TcpStream, message: &Message) -> Message {
         let bytes = message.to_vec().unwrap();
         let frame = [&(bytes.len() as u16).to_be_bytes()[..], &bytes].concat();
-        // In two pieces: a frame may arrive in any.
+        // Write the frame in two parts, because TCP may split it anywhere.
         stream.write_all(&frame[..5]).await.unwrap();
         stream.flush().await.unwrap();
         stream.write_all(&frame[5..]).await.unwrap();
@@ -346,7 +346,7 @@ mod tests {
     const WEB: &str = "web.shop.svc.cluster.local.";
 
     #[tokio::test]
-    async fn udp_and_tcp_answer_the_same() {
+    async fn udp_and_tcp_return_same_answers() {
         let served = Served::start(loopback(), sample::state()).await;
         let udp = served.udp(WEB).await;
         assert_eq!(udp.answers.len(), 1);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_wildcard_listener_replies_from_the_address_asked() {
+    async fn wildcard_listener_replies_from_queried_address() {
         for (listen, asked) in [("0.0.0.0:0", "127.0.0.77"), ("[::]:0", "::1")] {
             let listen = listen.parse().unwrap();
             let served = Served::start(Config { listen, ..Config::default() }, sample::state()).await;
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_quorum_answers_are_stale_and_marked() {
+    async fn serves_marked_stale_answers_without_quorum() {
         let served = Served::start(loopback(), sample::state()).await;
         assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
         served.quorum.store(false, Ordering::Relaxed);
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn strict_or_too_old_is_a_failure() {
+    async fn servfail_when_strict_or_too_stale() {
         let strict = Config { stale: StalePolicy::Strict, ..loopback() };
         let old = Config { max_stale: Duration::from_millis(200), ..loopback() };
         for config in [strict, old] {
@@ -406,14 +406,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_cluster_is_no_denial() {
+    async fn servfail_before_cluster_is_initialized() {
         let served = Served::start(loopback(), State::default()).await;
         assert_eq!(served.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
         served.end().await;
     }
 
     #[tokio::test]
-    async fn a_burst_is_answered_from_few_reads() {
+    async fn burst_of_queries_shares_reads() {
         let served = Served::start(loopback(), sample::state()).await;
         let before = served.reads.load(Ordering::Relaxed);
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -433,14 +433,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn garbage_does_not_end_it() {
+    async fn survives_malformed_input() {
         let served = Served::start(loopback(), sample::state()).await;
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         for length in [0, 1, 11, 12, 13, 40, 500, 5000] {
             socket.send_to(&vec![0x5a; length], served.address).await.unwrap();
             socket.send_to(&vec![0; length], served.address).await.unwrap();
         }
-        // A frame larger than any question, and a connection cut within one.
+        // An oversized frame, and a connection that closes in the middle of a frame.
         for bytes in [&[0xff, 0xff, 1, 2, 3][..], &[0, 40, 1]] {
             let mut stream = TcpStream::connect(served.address).await.unwrap();
             stream.write_all(bytes).await.unwrap();
@@ -450,13 +450,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_in_use_is_one_sentence() {
+    async fn bind_errors_name_address_and_remedy() {
         let served = Served::start(loopback(), sample::state()).await;
         let message = Listeners::open(served.address).err().unwrap().to_string();
         assert!(message.starts_with(&format!("can't listen on {} for DNS (TCP): ", served.address)), "{message}");
         assert!(message.contains("--listen-dns"), "{message}");
         served.end().await;
-        // An address of its own: another test may have this port of 127.0.0.1 by TCP.
+        // Use a separate loopback address, because another test may hold this TCP port on 127.0.0.1.
         let taken = std::net::UdpSocket::bind("127.53.0.1:0").unwrap();
         let message = Listeners::open(taken.local_addr().unwrap()).err().unwrap().to_string();
         assert!(message.contains("for DNS (UDP): "), "{message}");
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_bad_zone_is_refused() {
+    async fn rejects_invalid_zone() {
         let (read, local): (ReadFn, LocalFn) =
             (Arc::new(|| Box::pin(std::future::pending())), Arc::new(|| Some(sample::snapshot(State::default()))));
         let config = Config { zone: "no zone".into(), ..loopback() };
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_state_a_question_fails_at_once_so_that_others_are_asked() {
+    async fn fails_immediately_without_state() {
         let read: ReadFn = Arc::new(|| Box::pin(std::future::ready(Err(ReadFailed("none yet".into())))));
         let server = Server::open(&loopback(), read, Arc::new(|| None)).unwrap();
         let (address, cancel) = (server.listeners.address(), CancellationToken::new());

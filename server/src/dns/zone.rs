@@ -1,67 +1,69 @@
-//! What a name of our zone means, before anything is looked up: Kubernetes' DNS schema 1.1.0 as a parser.
+//! Parses names in the cluster zone according to the Kubernetes DNS schema 1.1.0.
 //!
-//! Laws: total on any name; case-insensitive; a name outside the zone is `None`; says nothing about whether the thing
-//! that a name stands for exists.
+//! Invariants: parsing accepts any name and is case-insensitive. A name outside the zone yields `None`. The result does
+//! not imply that the named object exists.
 
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use hickory_proto::rr::Name;
 
-/// The zone that a cluster answers for, e.g. `cluster.local`.
+/// The DNS zone that the cluster is authoritative for, e.g. `cluster.local`.
 #[derive(Clone, Debug)]
 pub struct Zone {
-    /// Apex, lower case, absolute.
+    /// The zone apex, as a fully qualified lower-case name.
     pub apex: Name,
-    /// Time to live of its records, seconds; also how long a negative answer may be kept.
+    /// The TTL of the zone's records and of negative answers, in seconds.
     pub ttl_seconds: u32,
 }
 
-/// The zone's name is no domain name.
+/// The error returned when the cluster domain is not a valid domain name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{0:?} can't be the cluster's domain: it must be a DNS name such as cluster.local, at most 63 bytes a label and 180 in all"
+    "invalid cluster domain {0:?}: must be a DNS name such as cluster.local, with at most 63 bytes per label \
+         and 180 bytes in total"
 )]
 pub struct BadZone(pub String);
 
-/// What a name of the zone stands for.
+/// A parsed name in the cluster zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// The zone itself.
+    /// The zone apex.
     Apex,
-    /// `dns-version`: the schema's version.
+    /// `dns-version`: the schema version.
     Version,
-    /// `dns`: only holds the name server.
+    /// `dns`: the parent of the name server's name. It has no records.
     NameServers,
-    /// `ns.dns`: the name server that SOA and NS name.
+    /// `ns.dns`: the name server in the SOA and NS records.
     NameServer,
-    /// `svc`: only holds namespaces.
+    /// `svc`: the parent of the namespace names. It has no records.
     Services,
-    /// `pod`: pod records are not served; the name is there.
+    /// `pod`: the name exists, but pod records are not served.
     Pods,
     /// `<namespace>.svc`.
     Namespace(String),
     /// `<service>.<namespace>.svc`.
     Service(Key),
-    /// `<label>.<service>.<namespace>.svc`: an endpoint by its host name or dashed address.
+    /// `<label>.<service>.<namespace>.svc`: an endpoint, identified by its hostname or dashed address.
     Endpoint(Key, String),
-    /// `_<protocol>.<service>.<namespace>.svc`: only holds ports.
+    /// `_<protocol>.<service>.<namespace>.svc`: the parent of the port names. It has no records.
     Protocol(Key, &'static str),
     /// `_<port>._<protocol>.<service>.<namespace>.svc`.
     Port(Key, &'static str, String),
-    /// No name of the schema.
+    /// A name in the zone that does not match the schema.
     Nowhere,
 }
 
-/// Longest apex, bytes: room below it for a port, a protocol, a service and a namespace is up to the names.
+/// Maximum length of the apex in bytes. Whether a full SRV name fits below it depends on the lengths of the port,
+/// Service and namespace names.
 const LONGEST_APEX: usize = 180;
-/// Labels below the apex of the deepest name.
+/// Maximum number of labels below the apex in any name of the schema.
 const DEEPEST: usize = 5;
 
 impl Zone {
-    /// Makes a zone; case and a dot at the end don't matter.
+    /// Creates a zone. Letter case and a trailing dot in `domain` are ignored.
     ///
     /// # Errors
-    /// [`BadZone`] if the text is no name of at least one label.
+    /// Returns [`BadZone`] if `domain` is not a valid name with at least one label.
     pub fn new(domain: &str, ttl_seconds: u32) -> Result<Self, BadZone> {
         let bad = || BadZone(domain.to_owned());
         let text = domain.strip_suffix('.').unwrap_or(domain);
@@ -75,7 +77,7 @@ impl Zone {
         Ok(Self { apex: apex.to_lowercase(), ttl_seconds })
     }
 
-    /// What a name stands for; `None` = it is not ours.
+    /// Parses `name`, or returns `None` if it is outside the zone.
     #[must_use]
     pub fn place(&self, name: &Name) -> Option<Place> {
         if !self.apex.zone_of(name) {
@@ -89,25 +91,25 @@ impl Zone {
         Some(below.map_or(Place::Nowhere, |below| below_apex(&below)))
     }
 
-    /// The zone's name server, as SOA and NS name it.
+    /// Returns the name server's name, as used in the SOA and NS records.
     #[must_use]
     pub fn name_server(&self) -> Name {
         self.below(&["ns", "dns"])
     }
 
-    /// The mailbox of the SOA.
+    /// Returns the mailbox name for the SOA record.
     #[must_use]
     pub fn mailbox(&self) -> Name {
         self.below(&["hostmaster"])
     }
 
-    /// `<service>.<namespace>.svc.<zone>`.
+    /// Returns `<service>.<namespace>.svc.<zone>`.
     #[must_use]
     pub fn service(&self, service: &Key) -> Name {
         self.below(&[&service.name, &service.namespace, "svc"])
     }
 
-    /// `<endpoint>.<service>.<namespace>.svc.<zone>`.
+    /// Returns `<endpoint>.<service>.<namespace>.svc.<zone>`.
     #[must_use]
     pub fn endpoint(&self, service: &Key, endpoint: &str) -> Name {
         self.below(&[endpoint, &service.name, &service.namespace, "svc"])
@@ -117,14 +119,15 @@ impl Zone {
         usize::from(self.apex.num_labels())
     }
 
-    /// A name under the apex; the apex itself if the labels don't fit a name, which validated objects' do.
+    /// Prepends `labels` to the apex. Falls back to the apex if the result is not a valid name, e.g. because it is too
+    /// long.
     fn below(&self, labels: &[&str]) -> Name {
         let labels = labels.iter().map(|label| label.as_bytes());
         Name::from_labels(labels.chain(self.apex.iter())).unwrap_or_else(|_| self.apex.clone())
     }
 }
 
-/// A label in lower case; `None` if it is no text, and so no name of ours.
+/// Returns the label in lower case, or `None` if it is not UTF-8 and so cannot match the schema.
 fn label(bytes: &[u8]) -> Option<String> {
     let text = std::str::from_utf8(bytes).ok()?;
     Some(text.to_ascii_lowercase())
@@ -157,7 +160,7 @@ fn below_apex(labels: &[String]) -> Place {
     }
 }
 
-/// Kubernetes' name of a protocol label.
+/// Maps a protocol label such as `_tcp` to the Kubernetes protocol name.
 fn protocol(label: &str) -> Option<&'static str> {
     match label {
         "_tcp" => Some("TCP"),
@@ -181,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_what_they_stand_for() {
+    fn parses_schema_names() {
         let web = || key("shop", "web");
         let table = [
             ("cluster.local.", Some(Place::Apex)),
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_is_a_domain_name() {
+    fn validates_zone_name() {
         for good in ["cluster.local", "k8s.example.com.", "lan"] {
             assert!(Zone::new(good, 5).is_ok(), "{good}");
         }
@@ -226,14 +229,14 @@ mod tests {
     }
 
     #[test]
-    fn a_label_that_is_no_text_is_nowhere() {
+    fn non_utf8_label_matches_nothing() {
         let name = Name::from_labels(vec![&b"\xff\xfe"[..], b"shop", b"svc", b"cluster", b"local"]);
         assert_eq!(zone().place(&name.unwrap()), Some(Place::Nowhere));
     }
 
     proptest! {
         #[test]
-        fn every_name_has_at_most_one_place(labels in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..20), 0..9)) {
+        fn parsing_is_total_and_case_insensitive(labels in prop::collection::vec(prop::collection::vec(any::<u8>(), 1..20), 0..9)) {
             let below = labels.iter().map(Vec::as_slice);
             let name = Name::from_labels(below.chain([&b"cluster"[..], b"local"])).unwrap();
             let lower = zone().place(&name.to_lowercase());

@@ -1,4 +1,6 @@
-//! What a client sends, cut into gRPC's messages. One that comes in one piece is not copied, and a silent stream holds no buffer.
+//! Decodes a request body into gRPC messages.
+//!
+//! A message that arrives in a single chunk is not copied, and an idle stream holds no buffer.
 
 use crate::grpc::framed::PREFIX;
 use crate::pki::Identity;
@@ -10,9 +12,9 @@ use std::marker::PhantomData;
 use tonic::Status;
 use tonic::body::Body;
 
-/// A call whose messages are of one type.
+/// The request side of a gRPC call with messages of type `T`.
 pub struct Call<T> {
-    /// Who calls; nobody, if the request came past the door.
+    /// The caller's identity. Anonymous if the request has no [`Caller`] extension.
     pub who: Identity,
     body: Body,
     pieces: Pieces,
@@ -20,25 +22,26 @@ pub struct Call<T> {
 }
 
 impl<T: Message + Default> Call<T> {
-    /// Each message may have `most` bytes.
+    /// Wraps `request`, limiting each message to `max_bytes`.
     #[must_use]
     pub fn new(mut request: http::Request<Body>, most: usize) -> Self {
         let who = request.extensions_mut().remove::<Caller>().map_or(Identity::Anonymous, |caller| caller.identity);
         Self { who, body: request.into_body(), pieces: Pieces::new(most), of: PhantomData }
     }
 
-    /// The message of a call that has one.
+    /// Reads the request message of a unary call.
     ///
     /// # Errors
-    /// As [`Self::message`]; INVALID_ARGUMENT if it has none.
+    /// Fails like [`Self::message`], or with INVALID_ARGUMENT if the call has no message.
     pub async fn only(&mut self) -> Result<T, Status> {
-        self.message().await?.ok_or_else(|| Status::invalid_argument("the call has no message"))
+        self.message().await?.ok_or_else(|| Status::invalid_argument("the request contains no message"))
     }
 
-    /// The next message; `None`: the client has ended. Nothing is lost if it is given up.
+    /// Reads the next message, or returns `None` at the end of the request stream. This method is cancel safe.
     ///
     /// # Errors
-    /// The connection's; as [`Pieces::message`]; INTERNAL if it is none.
+    /// Returns transport errors, the errors of [`Deframer::message`], and INTERNAL for a truncated or undecodable
+    /// message.
     pub async fn message(&mut self) -> Result<Option<T>, Status> {
         loop {
             if let Some(message) = self.pieces.message()? {
@@ -47,37 +50,38 @@ impl<T: Message + Default> Call<T> {
             match self.body.frame().await.transpose()? {
                 Some(frame) => self.pieces.add(frame.into_data().unwrap_or_default()),
                 None if self.pieces.begun.is_empty() => return Ok(None),
-                None => return Err(Status::internal("the call ends within a message")),
+                None => return Err(Status::internal("the request stream ended in the middle of a message")),
             }
         }
     }
 }
 
-/// Messages out of the pieces that they come in ("Length-Prefixed-Message" of gRPC over HTTP/2). Pure.
+/// Reassembles gRPC messages ("Length-Prefixed-Message" in gRPC over HTTP/2) from body chunks. It performs no I/O.
 pub struct Pieces {
     most: usize,
-    /// What earlier pieces had of the next message, prefix included. It grows with what comes, not with what is announced.
+    /// The part of the next message received in earlier chunks, including the prefix. It grows with the bytes received,
+    /// not with the announced length.
     begun: Vec<u8>,
     piece: Bytes,
 }
 
 impl Pieces {
-    /// Each message may have `most` bytes.
+    /// Creates a deframer that limits each message to `max_bytes`.
     #[must_use]
     pub fn new(most: usize) -> Self {
         Self { most, begun: Vec::new(), piece: Bytes::new() }
     }
 
-    /// Takes the next piece, after [`Self::message`] has said `None`.
+    /// Adds the next chunk. Call this only after [`Self::message`] has returned `None`.
     pub fn add(&mut self, piece: Bytes) {
         debug_assert!(self.piece.is_empty());
         self.piece = piece;
     }
 
-    /// The next message, if all of it is there.
+    /// Returns the next message if it has been received completely.
     ///
     /// # Errors
-    /// OUT_OF_RANGE if it is too long; UNIMPLEMENTED if it is compressed.
+    /// Returns OUT_OF_RANGE if the message is too large, and UNIMPLEMENTED if it is compressed.
     pub fn message(&mut self) -> Result<Option<Bytes>, Status> {
         let whole = if self.begun.is_empty() { self.length(&self.piece)? } else { None };
         let mut message = match whole.filter(|length| *length <= self.piece.len()) {
@@ -96,7 +100,8 @@ impl Pieces {
         Ok(Some(message))
     }
 
-    /// With its last byte a piece is let go: it is part of the connection's buffer.
+    /// Takes up to `max_bytes` from the current chunk. An exhausted chunk is released, because it shares the
+    /// connection's buffer.
     fn take(&mut self, most: usize) -> Bytes {
         if most < self.piece.len() { self.piece.split_to(most) } else { std::mem::take(&mut self.piece) }
     }
@@ -106,11 +111,11 @@ impl Pieces {
         self.begun.extend_from_slice(&taken);
     }
 
-    /// Bytes of the message that begins so, prefix included; `None`: they are too few to tell.
+    /// Returns the total length of the message that starts at `data`, or `None` if the prefix is incomplete.
     fn length(&self, begin: &[u8]) -> Result<Option<usize>, Status> {
         let Some([compressed, length @ ..]) = begin.first_chunk::<PREFIX>() else { return Ok(None) };
         if *compressed != 0 {
-            return Err(Status::unimplemented("messages may not be compressed"));
+            return Err(Status::unimplemented("compressed messages are not supported"));
         }
         let (length, most) = (u32::from_be_bytes(*length) as usize, self.most);
         if length > most {
@@ -130,24 +135,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_are_the_same_however_they_are_cut(
-            said in vec(vec(any::<u8>(), 0..=20), 0..8),
+        fn reassembles_messages_from_arbitrary_chunks(
+            sent in vec(vec(any::<u8>(), 0..=20), 0..8),
             cuts in vec(0_usize..40, 0..30),
         ) {
             let framed = |message: &Vec<u8>| [&[0, 0, 0, 0, u8::try_from(message.len()).unwrap()], &message[..]].concat();
-            let mut rest: Bytes = said.iter().flat_map(framed).collect();
-            let (mut pieces, mut heard) = (Pieces::new(20), Vec::new());
+            let mut rest: Bytes = sent.iter().flat_map(framed).collect();
+            let (mut pieces, mut received) = (Pieces::new(20), Vec::new());
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 pieces.add(rest.split_to(cut.min(rest.len())));
-                heard.extend(std::iter::from_fn(|| pieces.message().unwrap()));
+                received.extend(std::iter::from_fn(|| pieces.message().unwrap()));
             }
-            prop_assert_eq!(heard, said);
+            prop_assert_eq!(received, sent);
             prop_assert_eq!(pieces.begun.capacity(), 0);
         }
     }
 
     #[tokio::test]
-    async fn what_is_too_long_compressed_cut_off_or_no_message_is_refused() {
+    async fn rejects_oversized_compressed_truncated_and_invalid_messages() {
         for (bytes, code) in [
             (&b"\0\0\0\0\x09"[..], Code::OutOfRange),
             (b"\0\xff\xff\xff\xff", Code::OutOfRange),

@@ -1,7 +1,9 @@
-//! What a connection writes in one turn goes out by one system call, as with `TCP_CORK` (tcp(7)). h2 flushes after every frame of
-//! 256 bytes or more, and a write to a socket costs as much as all the rest of an answer.
+//! Batches everything that a connection writes during one poll into one system call, like `TCP_CORK` (tcp(7)).
 //!
-//! INVARIANT: nothing is held back for a time: only until its writer waits.
+//! h2 flushes after every frame of 256 bytes or more, and a socket write costs as much as all other work for a
+//! response.
+//!
+//! Invariant: data is never delayed by a timer. It is flushed as soon as the writing future yields.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -11,43 +13,43 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-/// Bytes that are held back at most.
+/// Maximum number of buffered bytes.
 const MOST: usize = 64 * 1024;
 
-/// A stream that is flushed by its [`Cork`], not by who writes to it.
+/// A stream that ignores flushes from its writer and is flushed by its [`Cork`] instead.
 pub struct Corked<T>(Cork<T>);
 
-/// Sends what was written to a [`Corked`].
+/// Flushes the data written to a [`Corked`] stream.
 pub struct Cork<T>(Arc<Mutex<Held<T>>>);
 
 struct Held<T> {
     stream: T,
     bytes: Vec<u8>,
-    /// How many of them the stream took.
+    /// Number of bytes in `buffer` already written to the stream.
     taken: usize,
-    /// Something was written since the stream was flushed.
+    /// Whether anything was written since the last flush.
     is_due: bool,
     heard: Instant,
 }
 
-/// Corks a stream. Whoever uses it has to run in [`Cork::around`].
+/// Corks `stream`. The future that uses the [`Corked`] half must run inside [`Cork::drive`].
 pub fn corked<T>(stream: T) -> (Corked<T>, Cork<T>) {
     let held = Arc::new(Mutex::new(Held { stream, bytes: Vec::new(), taken: 0, is_due: false, heard: Instant::now() }));
     (Corked(Cork(held.clone())), Cork(held))
 }
 
 impl<T: AsyncWrite + Unpin> Cork<T> {
-    /// Runs what uses the stream, and sends what that wrote whenever it waits.
+    /// Runs `connection`, flushing what it wrote after every poll.
     ///
     /// # Errors
-    /// The stream's.
+    /// Returns the stream's write error.
     pub async fn around<F: Future>(&self, connection: F) -> io::Result<F::Output> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
             let ended = connection.as_mut().poll(cx);
             let mut held = self.lock();
             if held.is_due {
-                // What the stream does not take now it wakes this task for.
+                // If the stream cannot take everything now, it wakes this task later.
                 let _ = held.poll_flush(cx)?;
             }
             ended.map(Ok)
@@ -57,7 +59,7 @@ impl<T: AsyncWrite + Unpin> Cork<T> {
 }
 
 impl<T> Cork<T> {
-    /// When something was last read.
+    /// Returns the time of the last read from the stream.
     pub(super) fn heard(&self) -> Instant {
         self.lock().heard
     }
@@ -143,7 +145,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
     #[tokio::test]
-    async fn what_is_flushed_in_one_turn_goes_out_together_when_its_writer_waits() {
+    async fn batches_writes_until_writer_yields() {
         let (near, mut far) = duplex(MOST);
         let (mut stream, cork) = corked(near);
         let talk = async {
@@ -160,7 +162,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_reader_slows_the_writer_and_gets_everything_in_order() {
+    async fn slow_reader_applies_backpressure_and_receives_all_data() {
         let (near, mut far) = duplex(1_000);
         let (mut stream, cork) = corked(near);
         let held = cork.0.clone();
@@ -170,7 +172,7 @@ mod tests {
             stream.shutdown().await.unwrap();
         };
         let read = async {
-            // The paused clock goes on only when everybody waits: nobody spins.
+            // The paused clock advances only when all tasks are idle, so this also proves that nothing busy-loops.
             tokio::time::sleep(Duration::from_secs(1)).await;
             assert_eq!(held.lock().unwrap().bytes.len(), MOST);
             let mut heard = Vec::new();
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_write_that_fails_ends_the_connection() {
+    async fn write_error_ends_connection() {
         let (mut stream, cork) = corked(duplex(1).0);
         let talk = async {
             stream.write_all(b"anybody?").await.unwrap();

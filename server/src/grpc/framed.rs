@@ -1,5 +1,7 @@
-//! gRPC streams whose messages are encoded before they are sent: what many are told is encoded once, and a silent stream holds
-//! no buffer. tonic's own encoder keeps, for each stream, as much room as its longest message took.
+//! gRPC responses made of pre-encoded messages.
+//!
+//! Data sent to many clients is encoded only once, and an idle stream holds no buffer. In contrast, tonic's encoder
+//! retains a buffer per stream that is as large as its largest message.
 
 use crate::grpc::stream::Outlet;
 use bytes::Bytes;
@@ -14,39 +16,41 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Bytes before a message: whether it is compressed, and its length.
+/// Length of the message prefix: a compression flag and the message length.
 pub(super) const PREFIX: usize = 5;
-/// Pieces longer than that are sent as they are, shorter ones copied together.
+/// Pre-encoded data up to this size in bytes is copied into one buffer. Larger data is shared as a separate chunk.
 const COPIED: usize = 4 * 1024;
 
-/// One message with its prefix ("Length-Prefixed-Message" of gRPC over HTTP/2), in one piece or several.
+/// An encoded message with its prefix ("Length-Prefixed-Message" in gRPC over HTTP/2), in one or more chunks.
 #[derive(Clone, Debug, Default)]
 pub struct Framed {
     first: Bytes,
-    /// The last one first.
+    /// The remaining chunks, in reverse order.
     others: Vec<Bytes>,
 }
 
 impl Framed {
-    /// A message that nobody else gets.
+    /// Encodes a message that shares no data with other messages.
     #[must_use]
     pub fn of(message: &impl Message) -> Self {
         Self::new(None, &Bytes::new(), message)
     }
 
-    /// A message of a field that is encoded already (empty: it has none), and the rest.
+    /// Encodes a message that consists of field `tag` with the pre-encoded value `encoded`, followed by the fields of
+    /// `rest`. The field is omitted if `encoded` is empty.
     #[must_use]
     pub fn with_field((tag, encoded): (u32, &Bytes), rest: &impl Message) -> Self {
         Self::new((!encoded.is_empty()).then_some((tag, encoded.len())), encoded, rest)
     }
 
-    /// A message of one field, which is what is encoded already and the rest.
+    /// Encodes a message whose only field, `tag`, is a nested message made of `encoded` followed by the fields of
+    /// `rest`.
     #[must_use]
     pub fn of_field((tag, encoded): (u32, &Bytes), rest: &impl Message) -> Self {
         Self::new(Some((tag, encoded.len() + rest.encoded_len())), encoded, rest)
     }
 
-    /// A field's tag and length, what is encoded, and the rest.
+    /// Concatenates the prefix, the tag and length of `field` if any, `encoded` and `rest`.
     fn new(field: Option<(u32, usize)>, encoded: &Bytes, rest: &impl Message) -> Self {
         let head = field.map_or(0, |(tag, length)| key_len(tag) + encoded_len_varint(length as u64));
         let (length, is_copied) = (head + encoded.len() + rest.encoded_len(), encoded.len() <= COPIED);
@@ -62,7 +66,7 @@ impl Framed {
         Self { first: first.into(), others: Vec::new() }
     }
 
-    /// A piece of what somebody else has framed.
+    /// Wraps a chunk of data that is already framed.
     pub(super) fn piece(first: Bytes) -> Self {
         Self { first, others: Vec::new() }
     }
@@ -75,15 +79,15 @@ impl Framed {
         std::iter::once(&self.first).chain(self.others.iter().rev())
     }
 
-    /// Takes the next piece off. Only the last one can be empty.
+    /// Removes and returns the next chunk. Only the last chunk can be empty, so an empty chunk marks the end.
     pub(super) fn take(&mut self) -> Option<Bytes> {
         (!self.first.is_empty()).then(|| std::mem::replace(&mut self.first, self.others.pop().unwrap_or_default()))
     }
 
-    /// The message, as whoever gets it decodes it.
+    /// Decodes the message as a receiver would.
     ///
     /// # Errors
-    /// INTERNAL: it is another one.
+    /// Returns INTERNAL if the bytes are not a valid `T`.
     pub fn message<T: Message + Default>(&self) -> Result<T, Status> {
         let bytes = self.pieces().cloned().collect::<Vec<_>>().concat();
         let message = bytes.split_at_checked(PREFIX).map(|(_, message)| message).unwrap_or_default();
@@ -91,13 +95,13 @@ impl Framed {
     }
 }
 
-/// What sends a stream's messages, and says how it ends. It is dropped as soon as its client is gone.
+/// A future that sends a stream's messages and resolves to its final status. It is dropped when the client disconnects.
 pub type Sends = BoxFuture<'static, Result<(), Status>>;
 
-/// Answers a call with a stream, whose messages go through the outlet that `begin` gets.
-pub async fn many<Begun>(begin: impl FnOnce(Outlet) -> Begun) -> http::Response<Body>
+/// Builds a server-streaming response. `start` receives the [`MessageSender`] through which the messages are sent.
+pub async fn many<Fut>(begin: impl FnOnce(Outlet) -> Fut) -> http::Response<Body>
 where
-    Begun: Future<Output = Result<Sends, Status>>,
+    Fut: Future<Output = Result<Sends, Status>>,
 {
     let outlet = Outlet::default();
     let begun = begin(outlet.clone()).await;
@@ -106,7 +110,7 @@ where
     response
 }
 
-/// Answers a call with one message.
+/// Builds a unary response.
 #[must_use]
 pub fn one(answer: Result<Framed, Status>) -> http::Response<Body> {
     response(answer.map(|message| Answering { message, ..Answering::default() }))
@@ -123,10 +127,10 @@ fn response(body: Result<Answering, Status>) -> http::Response<Body> {
     }
 }
 
-/// The body of an answer.
+/// The body of a unary or streaming response.
 #[derive(Default)]
 struct Answering {
-    /// What is left of its one message.
+    /// The unsent part of a unary response's message.
     message: Framed,
     sends: Option<Sends>,
     ended: bool,
@@ -157,7 +161,7 @@ impl http_body::Body for Answering {
         self.ended
     }
 
-    /// No upper bound, with which the answer would have a length in its head.
+    /// Sets no upper bound, because an exact size would add a `content-length` header to the response.
     fn size_hint(&self) -> SizeHint {
         let mut hint = SizeHint::new();
         hint.set_lower(self.message.bytes() as u64);
@@ -171,7 +175,7 @@ mod tests {
     use fairlead_proto::v1::{ServerMessage, Welcome, server_message};
     use http_body_util::BodyExt as _;
 
-    /// As it goes over the wire.
+    /// Sends `framed` as a unary response and decodes the bytes of the body.
     async fn sent<T: Message + Default>(framed: Framed) -> T {
         let body = one(Ok(framed)).into_body().collect().await.unwrap();
         assert_eq!(body.trailers().unwrap()["grpc-status"], "0");
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_is_the_same_in_one_piece_and_in_several() {
+    async fn single_and_multi_chunk_encodings_are_equivalent() {
         for (length, server) in [0, 1, 200, COPIED, 3 * COPIED].into_iter().flat_map(|it| [(it, ""), (it, "n1")]) {
             let shared = Welcome { cluster_id: "x".repeat(length), ..Welcome::default() };
             let rest = Welcome { server: server.into(), ..Welcome::default() };

@@ -1,7 +1,9 @@
-//! A gRPC port, the clients' or the members': h2 with explicit limits, below tonic's services. Not tonic's own server, whose
-//! connections can be neither corked (`cork`) nor asked to make room, and whose streams take two tasks each (`stream`).
+//! The gRPC server for the client and peer ports: h2 with explicit limits, running tonic services.
 //!
-//! `call` reads messages and `framed` writes them, for the calls that come most often.
+//! tonic's own server is not used because it cannot batch writes ([`cork`]) or evict idle connections, and because it
+//! needs two tasks per stream ([`stream`]).
+//!
+//! For the most frequent calls, [`mod@call`] decodes requests and [`framed`] encodes responses without tonic's codec.
 
 pub mod call;
 pub mod cork;
@@ -28,36 +30,39 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
-/// Bytes under way of one stream, and of a connection.
+/// The HTTP/2 flow-control window of a stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
+/// The HTTP/2 flow-control window of a connection, in bytes.
 pub(crate) const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
-/// Streams of one connection that were reset before they were looked at: who opens and resets them as fast as it can
-/// (CVE-2023-44487) is cut off.
+/// Maximum number of streams per connection that were reset before being accepted. Exceeding it closes the connection,
+/// which defends against rapid reset attacks (CVE-2023-44487).
 const MAX_RESETS: usize = 20;
-/// Streams of one connection that were reset for what its client did wrong (RUSTSEC-2024-0003).
+/// Maximum number of streams per connection that are reset because of client protocol errors (RUSTSEC-2024-0003).
 const MAX_FAULTS: usize = 1_024;
 
-/// What a port takes.
+/// Resource limits of a gRPC listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections at once; for whoever comes then, one without a call makes room.
+    /// Maximum number of open connections. At the limit, an idle connection is evicted to admit a new one.
     pub connections: usize,
-    /// Calls of one connection at once.
+    /// Maximum number of concurrent calls per connection.
     pub streams: u32,
-    /// So many of them are tasks of their own, which answer soonest; further ones run `together`.
+    /// Number of concurrent calls per connection that get their own task, which gives the lowest latency. Further calls
+    /// run inline on the connection's task.
     pub tasks: usize,
-    /// Bytes of a frame.
+    /// Maximum HTTP/2 frame size, in bytes.
     pub frame: u32,
 }
 
 impl Limits {
-    /// The clients' port. Fewer connections than a listener takes, which counts those that wait for a seat, too.
+    /// Limits for the client port. The connection limit is below the listener's, which also counts connections that are
+    /// waiting for a slot.
     pub const CLIENTS: Self = Self { connections: 16_000, streams: 1_024, tasks: 2, frame: 16 * 1024 };
-    /// The members' port. Each frame costs its sender a system call.
+    /// Limits for the peer port. Frames are large because each one costs the sender a system call.
     pub const MEMBERS: Self = Self { streams: 65_536, tasks: usize::MAX, frame: 256 * 1024, ..Self::CLIENTS };
 }
 
-/// Services that are always ready, as tonic's are.
+/// A gRPC service that is always ready, like tonic's services. `poll_ready` is never called.
 pub trait Services:
     Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static
 {
@@ -71,7 +76,7 @@ impl<S> Services for S where
 {
 }
 
-/// Serves until cancelled, and then until the calls under way have ended. Services find the `Caller` in each request.
+/// Serves until cancelled, then waits for in-flight calls to finish. Each request carries its `Caller` as an extension.
 pub async fn serve(
     mut connections: impl Stream<Item = Connection> + Unpin,
     (services, limits): (impl Services, Limits),
@@ -112,7 +117,7 @@ async fn serve_one(
                     let answer = call(&mut services, request.map(|body| Body::new(stream::Incoming(body))));
                     let answer = stream::answer(answer, to).map(|_| drop(under_way));
                     match seat.requests.load(Ordering::Relaxed) {
-                        // HTTP/2 doesn't count those that were reset, and haven't noticed yet.
+                        // The HTTP/2 stream limit excludes calls that were reset but are still running.
                         count if count > 2 * limits.streams as usize => return None,
                         count if count > limits.tasks => further.send(Box::pin(answer)).ok()?,
                         _ => drop(tokio::spawn(answer)),
@@ -122,30 +127,30 @@ async fn serve_one(
         }
     };
     let mut served = pin!(cork.around(Box::pin(served)));
-    // In no fixed order: each of them can use up the task's whole turn, every time.
+    // Not `biased`: any branch could use up the task's cooperative budget on every poll and starve the others.
     tokio::select! {
         () = together::run(coming) => {}
-        // Its last answer may not have gone out yet.
+        // Poll once more on eviction, because the last response may not have been sent yet.
         () = seldom(seat.wanted.cancelled()) => drop(served.as_mut().now_or_never()),
         _ = &mut served => {}
     }
 }
 
-/// Calls a service, within the time that the client gives it.
+/// Calls the service, enforcing the client's `grpc-timeout`.
 fn call<S: Services>(
     services: &mut S,
     request: http::Request<Body>,
 ) -> impl Future<Output = http::Response<Body>> + Send + use<S> {
     let within = request.headers().get("grpc-timeout").and_then(|value| timeout(value.to_str().ok()?));
     let answer = services.call(request).unwrap_or_else(|never| match never {});
-    let late = |_| Status::deadline_exceeded("the call's time is over").into_http();
+    let late = |_| Status::deadline_exceeded("deadline exceeded before the call completed").into_http();
     match within {
         Some(within) => tokio::time::timeout(within, answer).unwrap_or_else(late).boxed().left_future(),
         None => answer.right_future(),
     }
 }
 
-/// Ends when a client that has long been silent doesn't answer a ping.
+/// Completes when a client that has been silent for [`KEEPALIVE`] fails to answer a ping.
 async fn gone(mut pings: PingPong, heard: impl Fn() -> Instant) {
     loop {
         let before = heard();
@@ -171,7 +176,7 @@ fn http2(limits: Limits) -> Builder {
     builder
 }
 
-/// The time that a client gives its call ("Timeout" of gRPC over HTTP/2); `None`: the text is none.
+/// Parses a `grpc-timeout` header ("Timeout" in gRPC over HTTP/2). Returns `None` if it is malformed.
 fn timeout(text: &str) -> Option<Duration> {
     let (count, unit) = text.split_at_checked(text.len().checked_sub(1).filter(|digits| *digits <= 8)?)?;
     let unit = match unit {

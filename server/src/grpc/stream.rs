@@ -1,6 +1,8 @@
-//! One call as a stream of HTTP/2: its request's body in, its answer out, at the pace of who reads it (RFC 9113, 5.2).
+//! Maps one gRPC call onto an HTTP/2 stream: reads the request body, and sends the response under flow control (RFC
+//! 9113, 5.2).
 //!
-//! INVARIANT: what waits for a client is bounded: [`BUFFER`], [`CREDIT`] and what is sent at once. Whoever has more to say waits.
+//! Invariant: the data queued for a client is bounded by [`SEND_BUFFER`], [`CREDIT`] and the size of one send. A sender
+//! with more data waits.
 
 use crate::grpc::framed::Framed;
 use bytes::Bytes;
@@ -15,14 +17,15 @@ use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Bytes of one stream that wait for its connection.
+/// Maximum number of bytes that one stream buffers for its connection.
 pub(super) const BUFFER: usize = 256 * 1024;
-/// Bytes that are sent without asking whether the client takes them, once it was seen to: to ask wakes the task once more.
+/// Number of bytes that may be sent without checking flow control after a check has succeeded. Each check costs an
+/// extra wake-up of the task.
 const CREDIT: usize = 32 * 1024;
-/// The same at first.
+/// The credit of a new stream, in bytes.
 const FIRST_CREDIT: usize = 2 * 1024;
 
-/// A request's body.
+/// Adapts an h2 receive stream to an HTTP request body.
 pub(super) struct Incoming(pub(super) RecvStream);
 
 impl http_body::Body for Incoming {
@@ -32,7 +35,7 @@ impl http_body::Body for Incoming {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Poll::Ready(match ready!(self.0.poll_data(cx)) {
             Some(Ok(piece)) => {
-                // It fails for a stream that has ended, which needs no more room.
+                // This fails only if the stream has ended, in which case it needs no more capacity.
                 let _ = self.0.flow_control().release_capacity(piece.len());
                 Some(Ok(Frame::data(piece)))
             }
@@ -42,8 +45,10 @@ impl http_body::Body for Incoming {
     }
 }
 
-/// The way to a call's client. Among the extensions of an answer it lets that answer's body send by itself, with neither a queue nor
-/// another task between: it is open from the body's first poll on, and for that body alone.
+/// Sends messages directly on a call's HTTP/2 stream.
+///
+/// Placing it in a response's extensions lets that response's body send without an intermediate queue or task. It is
+/// usable from the body's first poll onwards, and only by that body.
 #[derive(Clone, Default)]
 pub struct Outlet(Arc<Mutex<Option<Sending>>>);
 
@@ -53,19 +58,21 @@ struct Sending {
 }
 
 impl Outlet {
-    /// Sends a message as soon as the client has taken enough; if this is given up, nothing of it. `None`: the client is gone.
+    /// Sends a message once flow control allows it. Returns `None` if the client is gone.
+    ///
+    /// This method is cancel safe: if the future is dropped, no part of the message is sent.
     pub async fn send(&self, message: Framed) -> Option<()> {
         tokio::task::consume_budget().await;
         poll_fn(|cx| self.lock().as_mut().map_or(Poll::Ready(None), |to| to.poll_room(cx, message.bytes()))).await?;
         self.send_now(message)
     }
 
-    /// Sends a message if the client has taken enough by now. `None`: it was not sent.
+    /// Sends a message if flow control allows it now. Returns `None` if it was not sent.
     pub fn try_send(&self, message: Framed) -> Option<()> {
         tokio::task::unconstrained(self.send(message)).now_or_never()?
     }
 
-    /// Sends a message however much waits. `None`: the client is gone.
+    /// Queues a message regardless of how much data is already waiting. Returns `None` if the client is gone.
     pub fn send_now(&self, mut message: Framed) -> Option<()> {
         let mut to = self.lock();
         std::iter::from_fn(|| message.take()).try_for_each(|piece| to.as_mut()?.stream.send_data(piece, false).ok())
@@ -75,7 +82,7 @@ impl Outlet {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends a body to its end, or until its client is gone.
+    /// Sends `body` until it ends or the client is gone.
     async fn pour(&self, mut body: Body) -> Option<()> {
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
@@ -100,7 +107,7 @@ impl Outlet {
 impl Sending {
     fn poll_room(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<Option<()>> {
         if bytes > self.credit {
-            // Granted when the client's window covers all that was sent before.
+            // Capacity is granted only once the client's window covers everything sent before.
             self.stream.reserve_capacity(1);
             while self.stream.capacity() == 0 {
                 if !matches!(ready!(self.stream.poll_capacity(cx)), Some(Ok(_))) {
@@ -114,7 +121,7 @@ impl Sending {
     }
 }
 
-/// Sends an answer when it is there. It is given up as soon as its client is gone.
+/// Awaits the response and sends it. The response future is dropped as soon as the client resets the stream.
 pub(super) async fn answer(
     answer: impl Future<Output = http::Response<Body>>,
     mut to: SendResponse<Bytes>,

@@ -1,4 +1,5 @@
-//! A port from outside: real sockets, h2's client, and a service that does what its path says.
+//! End-to-end tests of the gRPC server over real sockets, with h2's client and a service whose behaviour depends on the
+//! path.
 
 use super::*;
 use crate::grpc::framed::{Framed, Sends};
@@ -12,13 +13,14 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Messages of `/many`, and the bytes of each on the wire.
+/// Number of messages that `/many` sends.
 const MANY: usize = 5_000;
+/// Size of each message on the wire, in bytes.
 const EACH: usize = 1_008;
 
 struct Served {
     address: SocketAddr,
-    /// For each call: a word for each message that it sent, until it is dropped.
+    /// One receiver per call. It yields an item for each message sent, and closes when the call is dropped.
     calls: mpsc::UnboundedReceiver<mpsc::UnboundedReceiver<()>>,
     cancel: CancellationToken,
     task: JoinHandle<()>,
@@ -29,7 +31,7 @@ async fn respond(path: String, sent: mpsc::UnboundedSender<()>) -> http::Respons
         "/never" => std::future::pending().await,
         "/many" | "/offered" => MANY,
         "/one" => 1,
-        "/panic" => panic!("a fault of this call"),
+        "/panic" => panic!("deliberate panic in the handler"),
         _ => 0,
     };
     let sends = move |to: stream::Outlet| async move {
@@ -85,7 +87,7 @@ async fn ask(client: &SendRequest<Bytes>, path: &str) -> RecvStream {
     begin(client, path, "").await.0.await.unwrap().into_body()
 }
 
-/// Bytes of an answer that ends well.
+/// Reads a response to its end, asserts that its status is OK, and returns its size in bytes.
 async fn read(mut answer: RecvStream) -> usize {
     let mut bytes = 0;
     while let Some(piece) = answer.data().await.transpose().unwrap() {
@@ -97,21 +99,21 @@ async fn read(mut answer: RecvStream) -> usize {
 }
 
 #[tokio::test]
-async fn who_reads_nothing_is_sent_little_holds_up_nobody_and_loses_nothing() {
+async fn slow_reader_is_throttled_without_blocking_others_or_losing_data() {
     for tasks in [0, 1, 2] {
         let mut served = Served::with_tasks(tasks).await;
         let client = served.connect().await;
         let slow = ask(&client, "/many").await;
         assert_eq!(read(ask(&client, "/many").await).await, MANY * EACH);
         let sent = served.calls.recv().await.unwrap().len();
-        assert!(sent < 100, "a window of 64 KiB, and a credit: {sent}");
+        assert!(sent < 100, "expected at most a 64 KiB window plus the credit, but {sent} messages were sent");
         assert_eq!(read(slow).await, MANY * EACH);
     }
 }
 
-/// A session that waited to ask its node a question heard no heartbeats meanwhile.
+/// A session must not block on sending a query to its node, because it would miss heartbeats meanwhile.
 #[tokio::test]
-async fn what_is_only_offered_does_not_wait_for_who_reads_nothing() {
+async fn try_send_does_not_wait_for_slow_reader() {
     let mut served = Served::start().await;
     let slow = ask(&served.connect().await, "/offered").await;
     let (mut call, mut sent) = (served.calls.recv().await.unwrap(), 0);
@@ -123,14 +125,14 @@ async fn what_is_only_offered_does_not_wait_for_who_reads_nothing() {
 }
 
 #[tokio::test]
-async fn a_call_is_dropped_with_its_stream_or_its_connection_whatever_it_waits_for() {
+async fn call_is_dropped_on_stream_reset_or_disconnect() {
     for (path, tasks) in ["/never", "/idle", "/many"].into_iter().flat_map(|path| [(path, 0), (path, 2)]) {
         let mut served = Served::with_tasks(tasks).await;
         let (client, connection) =
             h2::client::handshake(TcpStream::connect(served.address).await.unwrap()).await.unwrap();
         let connection = tokio::spawn(connection);
         for hangs_up in [false, true] {
-            let (_answer, mut request) = begin(&client, path, "").await;
+            let (_response, mut request) = begin(&client, path, "").await;
             let mut call = served.calls.recv().await.unwrap();
             if hangs_up {
                 connection.abort()
@@ -143,7 +145,7 @@ async fn a_call_is_dropped_with_its_stream_or_its_connection_whatever_it_waits_f
 }
 
 #[tokio::test]
-async fn a_call_ends_when_its_time_is_over() {
+async fn enforces_grpc_timeout() {
     let served = Served::start().await;
     let client = served.connect().await;
     let late = begin(&client, "/never", "10m").await.0.await.unwrap();
@@ -151,18 +153,18 @@ async fn a_call_ends_when_its_time_is_over() {
 }
 
 #[tokio::test]
-async fn on_a_full_port_a_connection_without_a_call_makes_room_and_one_with_a_stream_stays() {
+async fn evicts_idle_connection_but_not_streaming_one() {
     let served = Served::start().await;
     let busy = ask(&served.connect().await, "/many").await;
     let (mut idle, begun) = (TcpStream::connect(served.address).await.unwrap(), Instant::now());
     assert_eq!(read(ask(&served.connect().await, "/one").await).await, EACH);
     idle.read_to_end(&mut Vec::new()).await.unwrap();
-    assert!(begun.elapsed() < 2 * KEEPALIVE, "it only ended as all silent ones do");
+    assert!(begun.elapsed() < 2 * KEEPALIVE, "the idle connection timed out instead of being evicted");
     assert_eq!(read(busy).await, MANY * EACH);
 }
 
 #[tokio::test]
-async fn a_port_that_stops_ends_the_calls_under_way_first() {
+async fn shutdown_waits_for_in_flight_calls() {
     for tasks in [0, 2] {
         let served = Served::with_tasks(tasks).await;
         let client = served.connect().await;
@@ -175,13 +177,13 @@ async fn a_port_that_stops_ends_the_calls_under_way_first() {
 }
 
 #[tokio::test]
-async fn of_two_silent_clients_the_one_that_answers_no_ping_is_hung_up_on() {
+async fn closes_idle_connection_only_if_ping_is_unanswered() {
     let served = Served::start().await;
     let alive = served.connect().await;
     read(ask(&alive, "/one").await).await;
     let mut dead = TcpStream::connect(served.address).await.unwrap();
     dead.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    // In small steps: a paused clock doesn't wait for sockets.
+    // Advance in small steps, because a paused clock does not wait for socket I/O.
     tokio::time::pause();
     for _ in 0..6_000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -192,7 +194,7 @@ async fn of_two_silent_clients_the_one_that_answers_no_ping_is_hung_up_on() {
 }
 
 #[tokio::test]
-async fn more_calls_than_one_turn_takes_are_all_answered_beside_one_that_panics() {
+async fn inline_calls_survive_panic_and_budget_exhaustion() {
     let served = Served::start().await;
     let client = served.connect().await;
     assert!(begin(&client, "/panic", "").await.0.await.is_err());
@@ -201,7 +203,7 @@ async fn more_calls_than_one_turn_takes_are_all_answered_beside_one_that_panics(
 }
 
 #[test]
-fn a_timeout_is_up_to_eight_digits_and_a_unit() {
+fn parses_grpc_timeout_header() {
     assert_eq!(timeout("250m"), Some(Duration::from_millis(250)));
     assert_eq!(timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3_600)));
     for wrong in ["", "S", "5", "5s", "-1S", "123456789S", "5µ"] {

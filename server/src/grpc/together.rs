@@ -1,5 +1,7 @@
-//! The calls of a busy connection, run by its own task. As tasks of their own they would meet at its lock from every core, wake it
-//! for each answer, and stand by the thousands before Raft's tasks and other clients'.
+//! Runs the calls of a busy connection inline, on the connection's own task.
+//!
+//! As separate tasks they would contend for the connection's lock from every core, wake it for each response, and queue
+//! by the thousands ahead of Raft's tasks and other clients'.
 
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -9,7 +11,7 @@ use std::task::Poll;
 use tokio::sync::mpsc;
 use tokio::task::coop::has_budget_remaining;
 
-/// Runs calls as they come, for as long as some may. Who sends them bounds them.
+/// Runs the calls received from `incoming` concurrently until the channel closes. The sender must limit their number.
 pub(super) async fn run(mut coming: mpsc::UnboundedReceiver<impl Future + Unpin>) {
     let mut calls = FuturesUnordered::new();
     poll_fn(|cx| {
@@ -23,7 +25,8 @@ pub(super) async fn run(mut coming: mpsc::UnboundedReceiver<impl Future + Unpin>
     .await;
 }
 
-/// A call whose panic is its own, and that ends the task's turn when that is over: else every other one would be polled in vain.
+/// Wraps a call so that a panic affects only that call, and so that it yields once the task's cooperative budget is
+/// used up. Otherwise all remaining calls would be polled without being able to make progress.
 fn in_turn(call: impl Future + Unpin) -> impl Future<Output = ()> {
     let mut call = AssertUnwindSafe(call).catch_unwind();
     poll_fn(move |cx| {

@@ -1,7 +1,9 @@
-//! Who serves what: the newest word of every node, on the server that holds its stream and, reported, on the leader.
+//! Tracks the latest status of each node's agent, both on the server that holds its stream and, through reports, on the
+//! leader.
 //!
-//! Kept in memory only. Silence is judged by this process's monotonic clock from the moment a word arrived; a node's own
-//! clock counts nowhere. A new leader starts with an empty board and gives every node a fresh grace.
+//! The data is in memory only. Silence is measured with this process's monotonic clock from the arrival of the last
+//! message; node clocks are never used. A new leader starts with an empty table and gives every node a fresh grace
+//! period.
 
 use crate::sync::twins::Twins;
 use fairlead_proto::internal::v1::NodeReport;
@@ -14,42 +16,42 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
-/// Problems of a node's workloads that are kept.
+/// Maximum number of workload problems retained per node.
 const PROBLEMS: usize = 20;
-/// Characters of each.
+/// Maximum length of a workload problem, in characters.
 const PROBLEM: usize = 500;
 
-/// The newest word of one node.
+/// The latest known status of one node's agent.
 #[derive(Clone, Debug)]
 pub struct Word {
-    /// Highest revision that its kernel serves.
+    /// The highest revision programmed into the node's kernel.
     pub acknowledged: u64,
-    /// Kernel mode.
+    /// The data plane mode.
     pub mode: String,
-    /// Why the last revision could not be programmed; empty = no error.
+    /// The reason why the last revision could not be programmed, or empty if there is no error.
     pub error: String,
-    /// Agent's version.
+    /// The agent's version.
     pub version: String,
-    /// Where it shows its metrics, host:port; empty = not known.
+    /// The agent's metrics address as `host:port`, or empty if unknown.
     pub metrics: String,
-    /// When its certificate ends, seconds since the epoch; 0 = not known.
+    /// Expiry of the agent's certificate in seconds since the Unix epoch, or 0 if unknown.
     pub certificate_ends_s: u64,
-    /// Silence after which it counts as dead.
+    /// How long the agent may be silent before the node is considered dead.
     pub grace: Duration,
-    /// When it was last heard.
+    /// When the last message from the agent arrived.
     pub heard: Instant,
-    /// Server that holds its stream.
+    /// The name of the server that holds the node's stream.
     pub server: String,
-    /// What its agent found on its host.
+    /// The agent's latest report on the workloads of its host.
     pub workloads: Option<WorkloadReport>,
-    /// Which run of its agent it is; empty = not told.
+    /// An ID that is unique to this run of the agent process, or empty if the agent sent none.
     pub run: String,
-    /// The node's address, as that says.
+    /// The node's address, as reported by that run.
     pub address: String,
 }
 
 impl Word {
-    /// Takes what its agent found on its host, as much of it as is kept.
+    /// Stores a workload report, truncating its problems and dropping unknown sources.
     pub fn take_workloads(&mut self, mut report: WorkloadReport) {
         report.problems.truncate(PROBLEMS);
         for problem in &mut report.problems {
@@ -77,11 +79,11 @@ impl Word {
     }
 }
 
-/// A table of nodes' newest words.
+/// The latest [`AgentStatus`] of each node.
 #[derive(Default)]
 pub struct Board {
     table: Mutex<Table>,
-    /// Since when the leader judges by it.
+    /// When this member, as leader, started to evaluate leases from this table.
     judged_since: Mutex<Option<Instant>>,
     twins: Mutex<Twins>,
     changed: Notify,
@@ -90,18 +92,18 @@ pub struct Board {
 #[derive(Default)]
 struct Table {
     words: HashMap<String, Word>,
-    /// Nodes whose words changed since they were last reported.
+    /// Nodes whose status changed since it was last reported.
     news: HashSet<String>,
 }
 
 impl Board {
-    /// Takes a node's word and wakes whoever waits.
+    /// Sets a node's status and wakes the waiters.
     pub fn hear(&self, node: &str, word: Word) {
         self.lock().words.insert(node.to_owned(), word);
         self.change(node, |_| true);
     }
 
-    /// Changes a known node's word; `heard` is set to now.
+    /// Modifies the status of a known node and records that it was heard from now.
     pub fn update(&self, node: &str, change: impl FnOnce(&mut Word)) {
         self.change(node, |word| {
             word.heard = Instant::now();
@@ -110,7 +112,7 @@ impl Board {
         });
     }
 
-    /// A node serves a later revision without having been told: nothing of it concerned the node. Not a sign of life.
+    /// Advances a node's acknowledged revision past changes that did not affect it. This does not count as a heartbeat.
     pub fn advance(&self, node: &str, revision: u64) {
         self.change(node, |word| {
             let advances = word.acknowledged < revision && word.error.is_empty();
@@ -121,7 +123,8 @@ impl Board {
         });
     }
 
-    /// Changes a known node's word, and tells of it if `change` says that it is news.
+    /// Modifies the status of a known node. If `change` returns `true`, marks the node as changed and wakes the
+    /// waiters.
     fn change(&self, node: &str, change: impl FnOnce(&mut Word) -> bool) {
         let mut table = self.lock();
         if table.words.get_mut(node).is_some_and(change) {
@@ -131,7 +134,7 @@ impl Board {
         }
     }
 
-    /// Forgets a node whose stream is gone, if it is still the stream of `server`.
+    /// Removes a node whose stream has ended, unless its stream has since moved from `server` to another server.
     pub fn forget(&self, node: &str, server: &str) {
         let words = &mut self.lock().words;
         if words.get(node).is_some_and(|word| word.server == server) {
@@ -139,41 +142,41 @@ impl Board {
         }
     }
 
-    /// A leader judges by it from now on: a node that it never hears is silent since then.
+    /// Records when this member became the leader. A node that it never hears from counts as silent since then.
     pub fn begin(&self, now: Instant) {
         *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
     }
 
-    /// Forgets every node, and that a leader judged.
+    /// Removes all nodes and resets the start of leadership.
     pub fn clear(&self) {
         self.lock().words.clear();
         self.lock_twins().clear();
         *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
-    /// Looks at every word; nobody is heard meanwhile.
+    /// Calls `f` with the status of all nodes. Updates are blocked while it runs.
     pub fn look<T>(&self, at: impl FnOnce(&HashMap<String, Word>) -> T) -> T {
         at(&self.lock().words)
     }
 
-    /// When the next word arrives: after this call, not after it is first waited for.
+    /// Returns a future that completes on the first change after this call, even if it is first polled later.
     pub fn changed(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// How many nodes it knows.
+    /// Returns the number of nodes in the table.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lock().words.len()
     }
 
-    /// It knows no node.
+    /// Returns `true` if the table has no nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lock().words.is_empty()
     }
 
-    /// The table as the leader wants it reported.
+    /// Returns a report for every node, to be sent to the leader, and clears the set of changed nodes.
     #[must_use]
     pub fn reports(&self) -> Vec<NodeReport> {
         let (now, mut table) = (Instant::now(), self.lock());
@@ -181,14 +184,15 @@ impl Board {
         table.words.iter().map(|(node, word)| word.report(node.clone(), now)).collect()
     }
 
-    /// What changed of it since this or [`Self::reports`] was last asked.
+    /// Returns reports for the nodes that changed since the last call to this method or [`Self::full_report`].
     #[must_use]
     pub fn news(&self) -> Vec<NodeReport> {
         let (now, Table { words, news }) = (Instant::now(), &mut *self.lock());
         news.drain().filter_map(|node| words.get(&node).map(|word| word.report(node, now))).collect()
     }
 
-    /// Takes another server's report. An older word of a node that moved to a third server doesn't replace a newer one.
+    /// Merges the reports of `server`. If a node has moved to another server, an older report does not replace its
+    /// newer status.
     pub fn take_report(&self, server: &str, reports: Vec<NodeReport>) {
         let now = Instant::now();
         let (mut table, mut twins) = (self.lock(), self.lock_twins());
@@ -219,19 +223,19 @@ impl Board {
         self.changed.notify_waiters();
     }
 
-    /// Several agents say that they are one node.
+    /// Returns the alarm message if several agents claim to be the same node.
     #[must_use]
     pub fn twins(&self) -> Option<String> {
         self.lock_twins().alarm(Instant::now())
     }
 
-    /// The table as users see it. `nodes` are the cluster's nodes and whether their lease is live.
+    /// Returns the progress of each node for display. `nodes` maps the cluster's nodes to whether their lease is live.
     #[must_use]
     pub fn progress(&self, nodes: &BTreeMap<String, bool>, revision: u64) -> Vec<NodeProgress> {
         let now = Instant::now();
         let since = *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner);
         let (table, twins) = (self.lock(), self.lock_twins());
-        // What only one of two agents has is not served by the node.
+        // With duplicate agents, a revision counts only if all of them have acknowledged it.
         let acknowledged =
             |name: &str, word: &Word| twins.of(name, now).map_or(word.acknowledged, |(_, by_all)| by_all);
         nodes
@@ -286,36 +290,36 @@ mod tests {
     }
 
     #[test]
-    fn an_older_word_from_another_server_does_not_replace_a_newer_one() {
+    fn older_report_from_other_server_is_ignored() {
         let board = Board::default();
         board.take_report("n1", vec![report("node1", 7, 0)]);
         board.take_report("n2", vec![report("node1", 3, 4_000)]);
         assert_eq!(board.look(|words| words["node1"].acknowledged), 7);
         board.take_report("n1", vec![report("node1", 8, 100)]);
-        assert_eq!(board.look(|words| words["node1"].acknowledged), 8, "the same server's word always counts");
+        assert_eq!(board.look(|words| words["node1"].acknowledged), 8, "a report from the same server always replaces the status");
     }
 
     #[test]
-    fn what_changed_is_reported_once_and_everything_whenever_it_is_asked_for() {
+    fn incremental_report_contains_each_change_once() {
         let board = Board::default();
         board.take_report("n1", vec![report("node1", 7, 0), report("node2", 7, 0)]);
-        let told = |reports: Vec<NodeReport>| -> Vec<_> {
-            let mut told: Vec<_> = reports.into_iter().map(|report| (report.node, report.acknowledged)).collect();
-            told.sort();
-            told
+        let summarize = |reports: Vec<NodeReport>| -> Vec<_> {
+            let mut pairs: Vec<_> = reports.into_iter().map(|report| (report.node, report.acknowledged)).collect();
+            pairs.sort();
+            pairs
         };
         board.advance("node2", 8);
         board.advance("node2", 9);
         board.advance("node1", 7);
-        assert_eq!(told(board.news()), [("node2".to_owned(), 9)]);
-        assert_eq!(told(board.news()), []);
+        assert_eq!(summarize(board.news()), [("node2".to_owned(), 9)]);
+        assert_eq!(summarize(board.news()), []);
         board.update("node1", |word| word.acknowledged = 9);
-        assert_eq!(told(board.reports()), [("node1".to_owned(), 9), ("node2".to_owned(), 9)]);
-        assert_eq!(told(board.news()), [], "everything was told");
+        assert_eq!(summarize(board.reports()), [("node1".to_owned(), 9), ("node2".to_owned(), 9)]);
+        assert_eq!(summarize(board.news()), [], "a full report clears the changes");
     }
 
     #[test]
-    fn a_node_never_heard_is_not_connected_and_lags_wholly() {
+    fn unknown_node_is_not_connected_with_full_lag() {
         let nodes = BTreeMap::from([("node1".to_owned(), true)]);
         let progress = Board::default().progress(&nodes, 9);
         assert_eq!((progress[0].lag, progress[0].error.as_str()), (9, "not connected"));

@@ -1,7 +1,8 @@
-//! What a node must know, and how its view gets from one revision to another. Pure.
+//! Pure computation of a node's view and of the deltas between revisions.
 //!
-//! Law: `fold(full(r), deltas r→n) == full(n)`, for any cut, any coalescing, any server. A delta costs O(changes since
-//! `have`); its digest costs O(change) through [`Stamped`], which is advanced once a revision for all nodes.
+//! Invariant: `fold(full(r), deltas r→n) == full(n)`, however the deltas are split or coalesced and whichever server
+//! sends them. A delta costs O(changes since `have`). Its digest costs O(change), because the [`DeltaCache`] is
+//! advanced once per revision for all nodes.
 
 use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::{Snapshot, State};
@@ -19,11 +20,13 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
-/// Items in one message of a delta; larger deltas are cut into parts (`NodeDelta::more`).
+/// Maximum number of items in one delta message. Larger deltas are split into parts (see `NodeDelta::more`).
 pub const PART_ITEMS: usize = 2_000;
 
-/// Everything that all nodes are told, as of a revision: what a node begins with that has nothing of use. Encoded, in parts that
-/// more follow.
+/// The part of the view that all nodes share, at one revision. It is the starting point for a node without a usable
+/// view.
+///
+/// It is stored as encoded parts that all have `more` set.
 pub(crate) struct Whole {
     pub(crate) revision: u64,
     parts: Vec<Bytes>,
@@ -48,17 +51,17 @@ impl Whole {
     }
 }
 
-/// What nodes need to get from one revision to another: the part that all of them share, and each one's own pods. It is
-/// made once for all nodes that stand at a revision.
+/// The changes between two revisions: the part that all nodes share, and the pod changes of each node. It is computed
+/// once for all nodes at the same revision.
 pub(crate) struct Step {
-    /// Encoded; none, if nothing changed that they share.
+    /// The encoded parts of the shared delta. Empty if nothing shared has changed.
     shared: Vec<Bytes>,
-    /// Endpoints leave their services, and their pods go on.
+    /// Whether an endpoint is removed from its Service while its pod keeps running.
     pub(crate) releases: bool,
     pods: BTreeMap<String, OwnPods>,
 }
 
-/// What becomes of one node's pods.
+/// The changes to one node's pods.
 #[derive(Default)]
 struct OwnPods {
     upsert: Vec<Pod>,
@@ -66,7 +69,8 @@ struct OwnPods {
 }
 
 impl Step {
-    /// From `revision` to the state's. `None`: the window no longer tells.
+    /// Computes the changes from `revision` to the snapshot's revision. Returns `None` if the history does not cover
+    /// them.
     pub(crate) fn new(snapshot: &Snapshot, revision: u64) -> Option<Self> {
         let changed = changed_since(snapshot, revision)?;
         let shared = shared_delta(&snapshot.state, &changed);
@@ -76,7 +80,7 @@ impl Step {
     pub(super) fn of(state: &State, from: u64, of: (SharedDelta, &Changed)) -> Self {
         let (shared, changed) = of;
         let mut delta = NodeDelta { from: Some(from), to: state.revision(), ..NodeDelta::default() };
-        // An item that is merely replaced needs no removal: upserting it does that.
+        // A replaced item needs no removal, because the upsert overwrites it.
         let replaced: BTreeSet<_> = shared.services.iter().map(|item| (&item.namespace, &item.name)).collect();
         delta.remove_services = shared
             .services_gone
@@ -100,7 +104,7 @@ impl Step {
         Self { shared, releases, pods: own_pods(state, changed) }
     }
 
-    /// What one node needs of it; `None` if nothing.
+    /// Returns the delta for one node, or `None` if no change affects it.
     fn of_node(&self, stamped: &Stamped, (node, from): (&str, u64)) -> Option<Told> {
         let own = self.pods.get(node);
         let told = match (self.shared.as_slice(), own) {
@@ -137,15 +141,17 @@ fn own_pods(state: &State, changed: &Changed) -> BTreeMap<String, OwnPods> {
     pods
 }
 
-/// The node that a pod is on, and what that node is told of it.
+/// Returns the name of a pod's node and the pod as that node sees it, or `None` if the pod has no node.
 pub(super) fn placed(object: &Arc<Object>) -> Option<(String, Pod)> {
     let pod = object.as_pod()?;
     let node = &pod.spec.as_ref()?.node_name;
     (!node.is_empty()).then(|| (node.clone(), pod_item(pod)))
 }
 
-/// Takes a node's view from revision `have` (`None`: nothing) to the snapshot's. `None` as an answer: nothing that
-/// concerns this node changed, so a view of `have` is a view of the snapshot's revision too.
+/// Returns the delta that takes a node's view from revision `have` to the snapshot's revision. It is a full view if
+/// `have` is `None` or not covered by the history.
+///
+/// Returns `None` if no change affects the node, so that its view is also valid at the snapshot's revision.
 #[must_use]
 pub fn delta(stamped: &Stamped, node: &str, have: Option<u64>) -> Option<Told> {
     match have.and_then(|revision| Some((revision, stamped.step_from(revision)?))) {
@@ -154,8 +160,8 @@ pub fn delta(stamped: &Stamped, node: &str, have: Option<u64>) -> Option<Told> {
     }
 }
 
-/// A node's whole view: what was made of it for others lately, what changed since, and its own pods. Parts of one view say that
-/// they follow revision 0.
+/// Builds a node's full view from the cached shared view, the changes since it was built, and the node's own pods. The
+/// parts after the first have `from` set to 0.
 fn anew(stamped: &Stamped, node: &str) -> Told {
     let state = &stamped.snapshot.state;
     let (whole, since) = stamped.whole();
@@ -170,14 +176,15 @@ fn anew(stamped: &Stamped, node: &str) -> Told {
     told.and(since, &NodeDelta { more: true, ..own }).and(&[Bytes::new()], &last)
 }
 
-/// An empty step: tells the agent that its view also stands at a later revision.
+/// Returns an empty delta, which tells the agent that its view is also valid at the current revision.
 #[must_use]
 pub fn step(stamped: &Stamped, node: &str, from: u64) -> Told {
     let to = stamped.snapshot.state.revision();
     Told::own(NodeDelta { from: Some(from), to, digest: stamped.digest(node), ..NodeDelta::default() })
 }
 
-/// Cuts a delta into messages of at most [`PART_ITEMS`] items. Services come before their endpoints, in every cut.
+/// Splits a delta into messages of at most [`PART_ITEMS`] Services and endpoints. Services always precede their
+/// endpoints.
 #[must_use]
 pub fn parts(delta: NodeDelta) -> Vec<NodeDelta> {
     let endpoints = delta.endpoints.iter().map(|group| group.remove.len() + group.upsert.len()).sum::<usize>();
@@ -205,7 +212,7 @@ pub fn parts(delta: NodeDelta) -> Vec<NodeDelta> {
     parts
 }
 
-/// Groups of at most [`PART_ITEMS`] endpoints; a service's may be in several.
+/// Splits endpoint changes into batches of at most [`PART_ITEMS`]. One Service may span several batches.
 fn cut(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> {
     let mut parts: Vec<Vec<ServiceEndpoints>> = Vec::new();
     let mut room = 0;
@@ -229,10 +236,10 @@ fn cut(groups: Vec<ServiceEndpoints>) -> Vec<Vec<ServiceEndpoints>> {
     parts
 }
 
-/// The state before of each object that changed.
+/// The previous value of each changed object, or `None` if it did not exist.
 pub(super) type Changed = BTreeMap<Key, Option<Arc<Object>>>;
 
-/// What changed after a revision; `None` if the window no longer tells.
+/// Returns the objects that changed after `revision`, or `None` if the history does not cover it.
 pub(super) fn changed_since(snapshot: &Snapshot, revision: u64) -> Option<Changed> {
     if revision > snapshot.state.revision() {
         return None;
@@ -240,13 +247,14 @@ pub(super) fn changed_since(snapshot: &Snapshot, revision: u64) -> Option<Change
     snapshot.history.before(revision).ok()
 }
 
-/// What changed in the part of the view that all nodes share. A changed service is both gone (old) and there (new).
+/// The changes to the part of the view that all nodes share. A modified item is listed as both removed (old value) and
+/// added (new value).
 #[derive(Default)]
 pub(super) struct SharedDelta {
     pub(super) services_gone: Vec<ServiceItem>,
     pub(super) services: Vec<ServiceItem>,
     pub(super) endpoints_gone: Vec<(NamespacedName, Endpoint)>,
-    /// Addresses that several of a service's old endpoints have.
+    /// Addresses used by more than one of a Service's old endpoints.
     shared_addresses: BTreeSet<(NamespacedName, String)>,
     pub(super) endpoints: Vec<(NamespacedName, Endpoint)>,
     pub(super) nodes: Vec<(Option<NodeItem>, Option<NodeItem>)>,
@@ -254,7 +262,7 @@ pub(super) struct SharedDelta {
 
 pub(super) fn shared_delta(state: &State, changed: &Changed) -> SharedDelta {
     let mut delta = SharedDelta::default();
-    // Services whose own object or endpoints record changed, each once.
+    // Collect each Service once, whether the Service or its Endpoints changed.
     let mut names = BTreeSet::new();
     for (key, old) in changed {
         match key.kind {
@@ -318,10 +326,10 @@ fn service_delta(delta: &mut SharedDelta, state: &State, of: (&NamespacedName, &
     }
 }
 
-/// What becomes of endpoints, by service.
+/// Groups the endpoint removals and upserts by Service.
 fn endpoints_delta(shared: &SharedDelta, services_removed: &BTreeSet<String>, state: &State) -> Vec<ServiceEndpoints> {
     let mut groups: BTreeMap<&NamespacedName, ServiceEndpoints> = BTreeMap::new();
-    // An endpoint that is merely replaced needs no removal: upserting it does that.
+    // A replaced endpoint needs no removal, because the upsert overwrites it.
     let replaced: BTreeSet<_> = shared.endpoints.iter().map(|(name, endpoint)| (name, endpoint_id(endpoint))).collect();
     for (name, endpoint) in &shared.endpoints_gone {
         if replaced.contains(&(name, endpoint_id(endpoint))) || services_removed.contains(&name.to_string()) {
@@ -340,7 +348,7 @@ fn endpoints_delta(shared: &SharedDelta, services_removed: &BTreeSet<String>, st
     groups.into_values().collect()
 }
 
-/// The pod behind a removed endpoint is still there, at its address.
+/// Returns whether the pod behind a removed endpoint is still running at the same address.
 fn goes_on(state: &State, service: &NamespacedName, endpoint: &Endpoint) -> bool {
     let pod = state.get(&Key::new(Kind::Pod, &service.namespace, &endpoint.pod_name));
     pod.as_ref().and_then(|object| object.as_pod()).is_some_and(|pod| {
@@ -361,7 +369,7 @@ fn is_empty(delta: &NodeDelta) -> bool {
         && delta.upsert_nodes.is_empty()
 }
 
-/// A record's endpoints as nodes know them, each once: of several with one identity, one that is ready.
+/// Returns the endpoints of `record` as nodes see them, by ID. Among duplicates, a ready endpoint wins.
 fn by_id(record: &Endpoints) -> BTreeMap<EndpointId, Endpoint> {
     let mut endpoints = BTreeMap::new();
     for endpoint in record.endpoints.iter().map(node_endpoint) {
@@ -403,20 +411,20 @@ mod tests {
     use fairlead_proto::view::NodeView;
     use proptest::prelude::*;
 
-    /// Folds what a node is told into its view.
+    /// Applies an encoded delta to a view.
     fn fold(view: &mut NodeView, told: &Told) {
         for part in told.deltas() {
             view.fold(&part).unwrap();
         }
     }
 
-    /// The one message that a node is told.
+    /// Decodes a delta that must consist of exactly one message.
     fn only(told: Option<Told>) -> NodeDelta {
         let [delta] = told.unwrap().deltas().try_into().unwrap();
         delta
     }
 
-    /// The whole view of a node, made of the state alone.
+    /// Builds a node's full view directly from the state.
     fn full(state: &State, node: &str) -> NodeView {
         let mut view = NodeView::default();
         let mut delta = NodeDelta { from: None, to: state.revision(), ..NodeDelta::default() };
@@ -430,7 +438,7 @@ mod tests {
         }
         delta.upsert_nodes = state.nodes().map(node_item).collect();
         delta.upsert_pods = state.pods_on_node(node).filter_map(|object| object.as_pod().map(pod_item)).collect();
-        // A full delta without a digest always folds.
+        // Folding a full delta without a digest cannot fail.
         let _ = view.fold(&delta);
         view
     }
@@ -438,35 +446,35 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-        /// The law: whatever happens, and whenever a node is brought up to date, its view is the full one; and so is the
-        /// view of one that resumes on another server from any earlier revision.
+        /// After any commands and any coalescing, a node's view equals the full view. This also holds for a node that
+        /// starts without a view, or resumes on another server from any earlier revision.
         #[test]
-        fn any_cut_and_any_coalescing_give_the_full_view(history in prop::collection::vec((random::commands(), any::<bool>()), 1..60)) {
+        fn deltas_always_fold_to_full_view(history in prop::collection::vec((random::commands(), any::<bool>()), 1..60)) {
             let mut world = World::newest();
-            let mut stamped = Stamped::new(Arc::new(world.snapshot.clone()));
+            let mut cache = Stamped::new(Arc::new(world.snapshot.clone()));
             let node = "n1";
             let mut view = full(world.state(), node);
             let mut earlier = vec![view.clone()];
-            for (command, look) in history {
+            for (command, should_sync) in history {
                 world.run(command);
                 let snapshot = Arc::new(world.snapshot.clone());
-                stamped = stamped.advance(snapshot.clone());
-                let whole = full(&snapshot.state, node);
-                prop_assert_eq!(stamped.digest(node), whole.digest(), "the digest kept item by item");
-                if !look {
+                cache = cache.advance(snapshot.clone());
+                let expected = full(&snapshot.state, node);
+                prop_assert_eq!(cache.digest(node), expected.digest(), "incrementally updated digest");
+                if !should_sync {
                     continue; // This step is coalesced with the next.
                 }
-                let told = delta(&stamped, node, Some(view.revision));
-                let told = told.unwrap_or_else(|| step(&stamped, node, view.revision));
-                fold(&mut view, &told);
-                prop_assert_eq!(&view, &whole);
+                let encoded = delta(&cache, node, Some(view.revision));
+                let encoded = encoded.unwrap_or_else(|| step(&cache, node, view.revision));
+                fold(&mut view, &encoded);
+                prop_assert_eq!(&view, &expected);
                 let mut new = NodeView::default();
-                fold(&mut new, &delta(&stamped, node, None).unwrap());
-                prop_assert_eq!(&new, &whole, "begun anew");
+                fold(&mut new, &delta(&cache, node, None).unwrap());
+                prop_assert_eq!(&new, &expected, "started without a view");
                 for mut old in earlier.clone() {
-                    if let Some(told) = delta(&stamped, node, Some(old.revision)) {
-                        fold(&mut old, &told);
-                        prop_assert_eq!(&old, &whole, "resumed elsewhere");
+                    if let Some(encoded) = delta(&cache, node, Some(old.revision)) {
+                        fold(&mut old, &encoded);
+                        prop_assert_eq!(&old, &expected, "resumed from an earlier revision");
                     }
                 }
                 earlier.push(view.clone());
@@ -475,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_view_is_cut_into_parts_that_fold_to_it() {
+    fn large_delta_splits_into_equivalent_parts() {
         let mut world = World::new();
         world.create(world::service("web"));
         for pod in 0..40 {
@@ -500,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn one_changed_endpoint_costs_one_item() {
+    fn endpoint_change_produces_minimal_delta() {
         let mut world = World::new();
         for service in 0..50 {
             world.create(world::service(&format!("s{service}")));
@@ -517,12 +525,12 @@ mod tests {
         let delta = only(delta(&after, "n1", Some(before.snapshot.state.revision())));
         let [group] = delta.endpoints.as_slice() else { panic!("{:?}", delta.endpoints) };
         assert_eq!((group.service.as_str(), group.upsert.len(), group.remove.len()), ("s7", 1, 1));
-        assert_eq!(group.remove[0].pod_name, "", "its address is enough");
+        assert_eq!(group.remove[0].pod_name, "", "the address alone identifies the endpoint");
         assert!(delta.upsert_services.is_empty() && delta.upsert_pods.is_empty());
     }
 
     #[test]
-    fn an_agent_is_told_whether_the_pod_of_a_removed_endpoint_goes_on() {
+    fn removed_endpoint_reports_whether_pod_is_alive() {
         let mut world = World::new();
         world.create(world::service("web"));
         for (name, address) in [("relabelled", "10.0.0.1"), ("deleted", "10.0.0.2"), ("moved", "10.0.0.3")] {
@@ -545,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_endpoints_at_one_address_the_removed_one_is_named() {
+    fn removal_names_pod_when_address_is_ambiguous() {
         let mut world = World::new();
         world.create(world::service("web"));
         for name in ["one", "two"] {

@@ -1,26 +1,26 @@
-//! Drift that agents repaired, as events of their nodes: the newest ones, in the memory of the server that was told.
+//! Recent drift repairs reported by agents, stored as Node events in the memory of the server that received them.
 //!
-//! Not part of the replicated state: what a kernel held wrongly for a moment is no fact of the cluster, and a flood of it
-//! must not become a flood of log entries. A restart of the server forgets them; the agents' logs don't.
+//! They are not replicated: a transient error in one kernel is not cluster state, and a flood of repairs must not
+//! become a flood of log entries. The events are lost when the server restarts, but remain in the agents' logs.
 
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DriftReport, HistoryEvent, Kind};
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Events kept.
+/// Maximum number of events retained.
 pub const KEPT: usize = 256;
-/// Names in one event.
+/// Maximum number of names listed in one event.
 const NAMES: usize = 20;
-/// Longest name, characters.
+/// Maximum length of a name, in characters.
 const NAME: usize = 200;
 
-/// The newest events.
+/// A bounded log of the most recent drift events.
 #[derive(Default)]
 pub struct Drifts(Mutex<VecDeque<HistoryEvent>>);
 
 impl Drifts {
-    /// A node's word that it repaired something, at a revision and a time (RFC 3339).
+    /// Records a node's drift report as an event with the given revision and RFC 3339 time.
     pub fn note(&self, node: &str, report: &DriftReport, (revision, time): (u64, String)) {
         let event = HistoryEvent {
             revision,
@@ -37,7 +37,7 @@ impl Drifts {
         events.push_back(event);
     }
 
-    /// All, oldest first.
+    /// Returns all events, oldest first.
     #[must_use]
     pub fn events(&self) -> Vec<HistoryEvent> {
         self.lock().iter().cloned().collect()
@@ -52,7 +52,7 @@ fn message(report: &DriftReport) -> String {
     let names: Vec<String> = report.names.iter().take(NAMES).map(|name| name.chars().take(NAME).collect()).collect();
     let more = report.count.saturating_sub(names.len() as u64);
     let rest = if more > 0 { format!("; and {more} more") } else { String::new() };
-    format!("somebody else had changed the kernel's rules, repaired: {}{rest}", names.join("; "))
+    format!("kernel rules were modified externally and have been repaired: {}{rest}", names.join("; "))
 }
 
 #[cfg(test)]
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_numbers_are_bounded() {
+    fn limits_event_count_and_name_length() {
         let drifts = Drifts::default();
         let report = DriftReport { names: vec!["x".repeat(1_000), "chain b missing".into()], count: 5 };
         for revision in 0..KEPT as u64 + 2 {

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Reports that one stream may commit without delay.
 const BURST: u32 = 10;
-/// Time in which a stream earns one more.
+/// Interval at which the rate limit allows one more report.
 const REFILL: Duration = Duration::from_secs(5);
 /// Pause before a failed proposal is retried, and between checks of the machine version.
 const RETRY: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const FIRST_REPORT: Duration = Duration::from_secs(30);
 /// The host reports of one stream. Dropping it stops their proposals.
 pub(super) struct HostReports {
     latest: watch::Sender<Option<HostReport>>,
-    /// The task, until there is work for it.
+    /// The proposer task, which is not spawned until it has work.
     unstarted: Option<Proposer>,
     /// Cancelled when a report is rejected. The agent must then open a new stream.
     pub(super) rejected: CancellationToken,
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_is_free_and_later_reports_are_spaced() {
+    fn rate_limit_allows_burst_then_spaces_reports() {
         let mut now = Instant::now();
         let mut limit = RateLimit::new(now);
         for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! What a node needs of each object: the part of it that its view holds. Pure.
+//! Pure functions that reduce objects to the fields that a node's view contains.
 
 use crate::machine::derive::ZONE_LABEL;
 use fairlead_proto::model::{annotations, workload};
@@ -6,17 +6,20 @@ use fairlead_proto::v1::{
     Condition, Endpoint, EndpointPort, Node, NodeItem, ObjectMeta, Pod, PodStatus, Service, ServiceItem,
 };
 
-/// Services with this label are another proxy's business (Kubernetes' `service.kubernetes.io/service-proxy-name`).
+/// Services with this Kubernetes label are handled by another proxy.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
 
-/// What a node's rules need of an endpoint: every node keeps, and is sent, every endpoint. A node tells a service's endpoints
-/// apart by their address and pod: one that a slice gives has the slice's name there, which no pod can have.
+/// Reduces an endpoint to the fields that the data plane needs. Size matters, because every node receives and stores
+/// every endpoint.
+///
+/// Nodes identify a Service's endpoints by address and pod name. An endpoint from an EndpointSlice gets `slice/<name>`
+/// as its pod name, which no real pod can have.
 #[must_use]
 pub fn node_endpoint(endpoint: &Endpoint) -> Endpoint {
     let port = |port: &EndpointPort| EndpointPort {
         name: port.name.clone(),
         port: port.port,
-        // Most ports', and what an empty one means.
+        // TCP is the most common protocol and the default, so omit it.
         protocol: if port.protocol == "TCP" { String::new() } else { port.protocol.clone() },
         app_protocol: None,
     };
@@ -40,7 +43,9 @@ pub fn node_endpoint(endpoint: &Endpoint) -> Endpoint {
     }
 }
 
-/// What a node's rules need of a service; `None` if no node programs it (headless, ExternalName, another proxy's).
+/// Reduces a Service to the fields that the data plane needs.
+///
+/// Returns `None` for Services that nodes do not program: headless, ExternalName, or handled by another proxy.
 #[must_use]
 pub fn service_item(service: &Service) -> Option<ServiceItem> {
     let metadata = service.metadata.as_ref()?;
@@ -92,8 +97,8 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
     })
 }
 
-/// What a node's agent needs of a pod of its own: enough to probe it, the Ready status that the cluster believes, and
-/// whether it stands for something on the host.
+/// Reduces a pod to what its node's agent needs: the data to probe it, its stored Ready condition, and the annotations
+/// that mark it as a workload on the host.
 #[must_use]
 pub fn pod_item(pod: &Pod) -> Pod {
     let metadata = pod.metadata.clone().unwrap_or_default();
@@ -129,7 +134,7 @@ pub fn pod_item(pod: &Pod) -> Pod {
     }
 }
 
-/// What nodes need of one another.
+/// Reduces a Node to the fields that other nodes need.
 #[must_use]
 pub fn node_item(node: &Node) -> NodeItem {
     let metadata = node.metadata.as_ref();

@@ -1,6 +1,6 @@
-//! The nodes whose streams this server holds, and the way to ask them.
+//! The registry of node streams on this server, through which nodes can be queried.
 //!
-//! INVARIANT: a node has one link, that of its newest stream; every older one was told that it is replaced.
+//! Invariant: only a node's newest stream is registered, and every older stream has been notified that it was replaced.
 
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery};
 use std::collections::BTreeMap;
@@ -9,13 +9,14 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// How long a node may take to answer what its kernel holds.
+/// Timeout for a node's response to a data plane query.
 const DATAPLANE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A question to a node, and where its answer goes. Boxed: an idle channel has room for 32.
+/// A data plane query and the channel for its response. The query is boxed because even an idle channel allocates 32
+/// slots.
 pub(super) type Query = (Box<DataplaneQuery>, oneshot::Sender<DataplaneAnswer>);
 
-/// The ways to the connected nodes.
+/// The streams of the nodes connected to this server, by node name.
 #[derive(Default)]
 pub struct Links(Mutex<BTreeMap<String, Link>>);
 
@@ -25,13 +26,14 @@ struct Link {
 }
 
 impl Links {
-    /// Their names.
+    /// Returns the names of the connected nodes.
     #[must_use]
     pub fn connected(&self) -> Vec<String> {
         self.lock().keys().cloned().collect()
     }
 
-    /// Asks a connected node what its kernel holds. `None`: not connected here, or no answer in time.
+    /// Queries a node for the rules in its kernel. Returns `None` if it is not connected to this server or does not
+    /// respond in time.
     pub async fn dataplane(&self, node: &str, query: DataplaneQuery) -> Option<DataplaneAnswer> {
         let queries = self.lock().get(node)?.queries.clone();
         let (reply, answer) = oneshot::channel();
@@ -39,7 +41,8 @@ impl Links {
         tokio::time::timeout(DATAPLANE_TIMEOUT, answer).await.ok()?.ok()
     }
 
-    /// Registers a node's stream; the token says when a newer one has replaced it.
+    /// Registers a node's stream. Returns a token that is cancelled when a newer stream replaces it, and the receiver
+    /// for queries.
     pub(super) fn enter(&self, node: &str) -> (CancellationToken, mpsc::Receiver<Query>) {
         let ((queries, received), replaced) = (mpsc::channel(4), CancellationToken::new());
         let mut links = self.lock();
@@ -49,7 +52,8 @@ impl Links {
         (replaced, received)
     }
 
-    /// Unless a stream was replaced, its node is gone: `forget` is done before another one can enter.
+    /// Unregisters a stream unless it was replaced. `on_removed` runs under the lock, before another stream can
+    /// register.
     pub(super) fn leave(&self, node: &str, replaced: &CancellationToken, forget: impl FnOnce()) {
         let mut links = self.lock();
         if !replaced.is_cancelled() {
@@ -68,13 +72,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stream_that_ends_late_takes_nothing_from_the_next_but_one() {
+    fn replaced_stream_does_not_unregister_newer_one() {
         let links = Links::default();
         let (first, second) = (links.enter("n1").0, links.enter("n1").0);
         links.leave("n1", &second, || ());
         assert!(links.connected().is_empty());
         let _third = links.enter("n1");
-        links.leave("n1", &first, || panic!("the node is forgotten"));
+        links.leave("n1", &first, || panic!("a replaced stream must not remove the node"));
         assert_eq!(links.connected(), ["n1"]);
     }
 }

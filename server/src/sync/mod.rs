@@ -1,6 +1,10 @@
-//! Agents' delta streams: what a node must know (`item`, `delta`, pure), each node's stream (`service`, `session`), what the nodes
-//! said back (`board`, `reports`, `host_reports`), and whether they are better off elsewhere (`reach`). State, not events: a view is taken from one
-//! revision to another, whatever lies between.
+//! Synchronization of the cluster state to agents over delta streams.
+//!
+//! This module computes each node's view and its deltas with pure functions, serves one stream per node, records what
+//! agents report back, and disconnects them when this server loses its quorum.
+//!
+//! Agents receive state, not events: a delta takes a view from one revision to another and coalesces all changes in
+//! between.
 
 pub mod board;
 pub mod delta;

@@ -1,4 +1,5 @@
-//! The newest stamped snapshot, kept for the nodes whose streams are here. Where there are none nobody pays for it.
+//! Keeps the [`DeltaCache`] up to date for the nodes connected to this server. No cache is maintained while there are
+//! none.
 
 use crate::machine::Snapshot;
 use crate::sync::stamped::Stamped;
@@ -7,10 +8,12 @@ use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-/// The newest stamped snapshot; none while no node has its stream here.
+/// The cache for the latest snapshot, or `None` while no node is connected to this server.
 pub type Newest = Option<Arc<Stamped>>;
 
-/// Keeps the stamped snapshot current: one digest a revision for all nodes. The stream of the first one wakes it.
+/// Advances the cache on every new snapshot, so that digests are computed once per revision for all nodes.
+///
+/// Without subscribers, it drops the cache and sleeps until a new stream notifies `wanted`.
 pub async fn keep(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     to: watch::Sender<Newest>,
@@ -18,7 +21,7 @@ pub async fn keep(
     cancel: CancellationToken,
 ) {
     loop {
-        // One receiver is `Sessions`' own, for streams to come.
+        // `Sessions` always holds one receiver, which it clones for new streams.
         let is_wanted = to.receiver_count() > 1;
         let next = snapshots.borrow_and_update().clone();
         match is_wanted.then_some(next) {
@@ -37,13 +40,14 @@ pub async fn keep(
     }
 }
 
-/// Stamps a snapshot, if it is another one. `None`: the server stops.
+/// Publishes the cache for `next` if its revision differs from the current one. Returns `None` if the server is
+/// shutting down.
 async fn bring_along(next: Arc<Snapshot>, to: &watch::Sender<Newest>) -> Option<()> {
     let known = to.borrow().clone();
     let stamped = match known {
         Some(stamped) if stamped.snapshot.state.revision() == next.state.revision() => return Some(()),
         Some(stamped) => stamped.advance(next),
-        // All services and pods are looked at: not on the threads that everybody else runs on.
+        // This scans all Services and pods, so run it off the async worker threads.
         None => aside(move || Stamped::new(next)).await.ok()?,
     };
     to.send_replace(Some(Arc::new(stamped)));
@@ -56,7 +60,7 @@ mod tests {
     use crate::machine::tests::{World, service};
 
     #[tokio::test]
-    async fn it_is_there_while_a_node_wants_it() {
+    async fn cache_exists_only_while_subscribed() {
         let mut world = World::new();
         let (publish, snapshots) = watch::channel(Arc::new(world.snapshot.clone()));
         let (to, own) = watch::channel(None);
@@ -69,7 +73,7 @@ mod tests {
             wanted.notify_one();
             let now = world.state().revision();
             stream.wait_for(|newest| revision(newest) == Some(now)).await.unwrap();
-            // What follows comes by itself.
+            // Later snapshots are picked up without another notification.
             world.create(service(name));
             publish.send_replace(Arc::new(world.snapshot.clone()));
             stream.wait_for(|newest| revision(newest) == Some(world.state().revision())).await.unwrap();

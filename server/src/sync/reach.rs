@@ -1,5 +1,7 @@
-//! Whether this server still learns of changes. One that reaches no quorum, or lags by seconds, would keep its nodes from
-//! every change, and the leader from hearing of them: they are sent away while they are still believed to be alive.
+//! Detects when this server stops receiving changes.
+//!
+//! A server that has no quorum, or lags by seconds, can neither send changes to its nodes nor report their heartbeats
+//! to the leader. It therefore disconnects them, so that they can move to another server before their leases expire.
 
 use crate::raft::{Consensus, ReadError};
 use std::sync::Arc;
@@ -7,10 +9,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks. With the 3 s that a read may take, nodes go after 4 s at most.
+/// Interval between checks. A read may take 3 s, so nodes are disconnected within 4 s.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Wakes those who wait for `lost` whenever this member can't say what is newest, until cancelled.
+/// Notifies the waiters of `quorum_lost` each time a linearizable read fails for lack of a leader or because this
+/// member lags. Runs until cancelled.
 pub async fn watch(consensus: Consensus, lost: Arc<Notify>, cancel: CancellationToken) {
     let reached =
         || async { !matches!(consensus.read().await, Err(ReadError::NoLeader(_) | ReadError::Behind { .. })) };
@@ -35,17 +38,17 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[tokio::test(start_paused = true)]
-    async fn only_those_who_came_before_it_was_lost_are_sent_away() {
+    async fn notifies_only_while_quorum_is_lost() {
         let (reached, lost) = (AtomicBool::new(true), Notify::new());
         let heard = |within| tokio::time::timeout(Duration::from_secs(within), lost.notified());
         tokio::select! {
             () = look(|| async { reached.load(Ordering::Relaxed) }, &lost) => {}
             () = async {
-                assert!(heard(60).await.is_err(), "nothing is lost");
+                assert!(heard(60).await.is_err(), "no notification while there is a quorum");
                 reached.store(false, Ordering::Relaxed);
                 assert!(heard(2).await.is_ok());
                 reached.store(true, Ordering::Relaxed);
-                assert!(heard(60).await.is_err(), "who comes later stays");
+                assert!(heard(60).await.is_err(), "no notification after the quorum is restored");
             } => {}
         }
     }

@@ -1,4 +1,4 @@
-//! What nodes say of their pods, on its way into the log.
+//! Proposes agents' pod status reports to Raft.
 
 use crate::pki::Identity;
 use crate::write::Writer;
@@ -7,16 +7,17 @@ use fairlead_proto::v1::{PodReadiness, PodStatusReport};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Proposes a node's pod reports in their order, beside its stream: a cluster without a leader must not keep heartbeats
-/// from being heard.
+/// Proposes a node's pod reports in order.
+///
+/// This runs as a separate task from the node's stream, so that heartbeats are still read while there is no leader.
 pub(super) async fn report_pods(writer: Writer, node: String, mut reports: mpsc::Receiver<PodStatusReport>) {
     let who = Identity::Node(node.clone());
     while let Some(report) = reports.recv().await {
         let pods = report.pods.into_iter().map(reported).collect();
         let command = command::Kind::ReportPods(ReportPods { node: node.clone(), pods });
-        // Retried until it is decided: a lost report would leave a dead pod among the endpoints.
+        // Retry until the outcome is known, because a lost report would leave a dead pod among the endpoints.
         for attempt in 0_u32.. {
-            // Boxed: every idle node has this task.
+            // Boxed, because every idle node has this task.
             match Box::pin(writer.propose_for(&who, None, command.clone())).await {
                 Ok(outcome) => {
                     if let Some(rejection) = outcome.rejection {
@@ -25,11 +26,11 @@ pub(super) async fn report_pods(writer: Writer, node: String, mut reports: mpsc:
                     break;
                 }
                 Err(error) if reports.is_closed() => {
-                    tracing::warn!(node, %error, "pod report given up with its stream");
+                    tracing::warn!(node, %error, "dropping uncommitted pod report because its stream closed");
                     return;
                 }
                 Err(error) => {
-                    tracing::warn!(node, %error, attempt, "pod report not committed; trying again");
+                    tracing::warn!(node, %error, attempt, "pod report not committed; retrying");
                     tokio::time::sleep(Duration::from_millis(100 << attempt.min(4))).await;
                 }
             }

@@ -1,4 +1,4 @@
-//! The gRPC service `NodeSync`, whose answers are encoded already.
+//! The `NodeSync` gRPC service. It bypasses tonic's codec because its responses are pre-encoded.
 
 use crate::grpc::call::Call;
 use crate::grpc::framed::{self, Sends};
@@ -18,10 +18,10 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-/// The one method.
+/// The path of the service's only method.
 const SYNC: &str = "/fairlead.v1.NodeSync/Sync";
 
-/// The service.
+/// The `NodeSync` service, which runs one session per call.
 #[derive(Clone)]
 pub struct NodeSyncService(pub Arc<Sessions>);
 
@@ -60,7 +60,7 @@ async fn sync(sessions: Arc<Sessions>, mut inbound: Call<AgentMessage>, outbound
         && *name != hello.node_name
     {
         return Err(Status::permission_denied(format!(
-            "{who} says that it is node {:?}: a node may speak for itself only",
+            "{who} cannot sync as node {:?}; a node may only act under its own name",
             hello.node_name
         )));
     }

@@ -1,7 +1,7 @@
-//! One node's stream: its view down, its acknowledgements, heartbeats and pod reports up.
+//! One node's sync stream: the server sends deltas, and the agent sends acknowledgements, heartbeats and reports.
 //!
-//! At most one unacknowledged delta is under way, so a slow node coalesces and never queues. What the node acknowledged
-//! counts up to the newest revision at which nothing that concerns it had changed.
+//! At most one unacknowledged delta is in flight, so changes for a slow node are coalesced instead of queued. An
+//! acknowledgement also covers all later revisions that did not affect the node.
 
 use crate::grpc::call::Call;
 use crate::grpc::framed::Framed;
@@ -36,40 +36,41 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tracing::Span;
 
-/// Pod reports waiting to be committed.
+/// Maximum number of pod reports waiting to be committed.
 const REPORT_BUFFER: usize = 64;
-/// An idle node is told of later revisions after this time and at most half of it more, so that its view stays resumable.
+/// An idle node is sent an empty delta after 1 to 1.5 times this interval if the revision has advanced, so that its
+/// view stays resumable.
 const STEP_EVERY: Duration = Duration::from_secs(10);
-/// How long a server waits to reach the revision an agent has already seen.
+/// How long a server waits to catch up to a revision that the agent has already seen.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
-/// Everything sessions share.
+/// State shared by all sessions on this server.
 pub struct Sessions {
-    /// Consensus and state.
+    /// The handle to Raft and the replicated state.
     pub consensus: Consensus,
     /// Proposes commands.
     pub writer: Writer,
-    /// Words of the nodes whose streams this server holds.
+    /// The status of the nodes connected to this server.
     pub board: Arc<Board>,
-    /// What they repaired.
+    /// The drift repairs that those nodes reported.
     pub drifts: Drifts,
     /// This server's name.
     pub server: String,
-    /// Cluster domain, for agents' information.
+    /// The cluster domain, which is passed on to agents.
     pub cluster_domain: String,
     stamped: watch::Receiver<Newest>,
-    /// Wakes whoever keeps it current.
+    /// Notified when a stream needs the delta cache, to wake the task that maintains it.
     pub wanted: Arc<Notify>,
-    /// Ends every session.
+    /// Ends every session when cancelled.
     pub cancel: CancellationToken,
-    /// Tells every session that this server reaches no quorum.
+    /// Notified when this server has no quorum, which ends every session.
     pub lost: Arc<Notify>,
-    /// The ways to the nodes.
+    /// The registered streams of the connected nodes.
     pub links: Links,
 }
 
 impl Sessions {
-    /// Makes the shared part.
+    /// Creates the shared state. The caller must then set `server` and `cluster_domain`.
     #[must_use]
     pub fn new(
         consensus: Consensus,
@@ -92,7 +93,8 @@ impl Sessions {
         }
     }
 
-    /// The stamped snapshot of now or a newer one, and those that follow. `None`: the server stops.
+    /// Waits for a delta cache at the current revision or later, and returns it with a receiver for updates. Returns
+    /// `None` if the server is shutting down.
     async fn stamped(&self) -> Option<(Arc<Stamped>, watch::Receiver<Newest>)> {
         let now = self.consensus.local().state.revision();
         let mut stamped = self.stamped.clone();
@@ -103,19 +105,19 @@ impl Sessions {
     }
 }
 
-/// One node's stream.
+/// The server side of one node's stream.
 pub(super) struct Session {
     shared: Arc<Sessions>,
     node: String,
     hello: Hello,
     outbound: Outlet,
-    /// Revision of the cluster when the node was there.
+    /// The revision at which this stream's `NodeUp` command was applied.
     up: u64,
-    /// Revision at which its lease was last seen to be live.
+    /// The revision at which the node's lease was last seen to be live.
     live_at: u64,
-    /// Revision of the last delta sent; `None` before the first.
+    /// The revision of the last delta sent, or `None` before the first.
     sent: Option<u64>,
-    /// Highest revision acknowledged.
+    /// The highest revision that the agent has acknowledged.
     acknowledged: u64,
     waiting_ack: bool,
     last_sent: Instant,
@@ -123,9 +125,9 @@ pub(super) struct Session {
     next_query: u64,
     reports: mpsc::Sender<PodStatusReport>,
     host_reports: HostReports,
-    /// Spans of the delta that is under way.
+    /// The trace spans of the in-flight delta.
     traced: Vec<Span>,
-    /// Once it is registered: whether another stream took over.
+    /// Set once the stream is registered, and cancelled when a newer stream replaces it.
     link: Option<CancellationToken>,
 }
 
@@ -138,7 +140,7 @@ impl Drop for Session {
 }
 
 impl Session {
-    /// Opens it, if the node may have one.
+    /// Validates the agent's `Hello`, commits `NodeUp` and creates the session.
     pub(super) async fn open(shared: Arc<Sessions>, hello: Hello, outbound: Outlet) -> Result<Self, Status> {
         let node = hello.node_name.clone();
         validate(&hello)?;
@@ -146,16 +148,17 @@ impl Session {
         let cluster = &snapshot.state.settings().cluster_id;
         if !hello.cluster_id.is_empty() && hello.cluster_id != *cluster {
             return Err(Status::failed_precondition(format!(
-                "agent {node} belongs to cluster {}, this is cluster {cluster}: point it at its own servers, or remove its state directory",
+                "agent {node} belongs to cluster {}, but this is cluster {cluster}; point it at its own \
+                     servers, or remove its state directory",
                 hello.cluster_id
             )));
         }
-        // An agent may have seen more than this server has applied: never take it back in time.
+        // The agent may be ahead of this server. Catch up first, so that its view does not move backwards.
         if hello.have > snapshot.state.revision() {
             let _ = tokio::time::timeout(CATCH_UP, shared.consensus.read_at_least(hello.have)).await;
         }
         let stream = uuid::Uuid::new_v4().to_string();
-        let up = NodeUp {
+        let node_up = NodeUp {
             node: node.clone(),
             addresses: hello.node_ips.clone(),
             labels: hello.labels.clone(),
@@ -170,7 +173,7 @@ impl Session {
         };
         let outcome = shared
             .writer
-            .propose(command::Kind::NodeUp(up))
+            .propose(command::Kind::NodeUp(node_up))
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         let up = outcome.revision;
@@ -199,7 +202,7 @@ impl Session {
         })
     }
 
-    /// Serves it to its end.
+    /// Serves the stream until it ends.
     pub(super) async fn run(mut self, mut inbound: Call<AgentMessage>) {
         let shared = self.shared.clone();
         let (replaced, queries) = shared.links.enter(&self.node);
@@ -208,10 +211,10 @@ impl Session {
         let rejected = self.host_reports.rejected.clone();
         let ended = seldom(async {
             tokio::select! {
-                () = replaced.cancelled() => "another stream of this node took over",
+                () = replaced.cancelled() => "replaced by a newer stream from the same node",
                 () = rejected.cancelled() => "the host report was rejected: open a new stream",
                 () = shared.cancel.cancelled() => "server is shutting down",
-                () = shared.lost.notified() => "this server reaches no quorum, another may",
+                () = shared.lost.notified() => "this server has lost its quorum; try another server",
             }
         });
         let goodbye = tokio::select! {
@@ -220,12 +223,13 @@ impl Session {
             reason = self.serve(&mut inbound, queries) => reason,
         };
         if let Some(reason) = goodbye {
-            tracing::info!(node = self.node, reason, "ending the node's stream");
+            tracing::info!(node = self.node, reason, "closing node stream");
             self.outbound.send_now(framed(server_message::Kind::Goodbye(Goodbye { reason })));
         }
     }
 
-    /// Serves until the stream ends; `Some` = why we end it.
+    /// Runs the session loop. Returns the reason if the server ends the stream, or `None` if the stream closed or the
+    /// server is shutting down.
     async fn serve(&mut self, inbound: &mut Call<AgentMessage>, queries: mpsc::Receiver<Query>) -> Option<String> {
         let mut asked = seldom(next_query(queries));
         self.welcome().await?;
@@ -233,7 +237,7 @@ impl Session {
         let mut changed = pin!(next_stamped(stamped));
         loop {
             if self.is_forgotten(&newest) {
-                return Some("the node's lease expired, or it was deleted: say hello again".to_owned());
+                return Some("the node's lease expired or the node was deleted; open a new stream".to_owned());
             }
             if !self.waiting_ack && self.bring_to(&newest).await.is_none() {
                 return None;
@@ -241,7 +245,8 @@ impl Session {
             tokio::select! {
                 stamped = &mut changed => {
                     let mut stamped = stamped?;
-                    // It may have been let go just before this stream came: then it is made anew.
+                    // The cache may have been dropped just before this stream subscribed. It is then rebuilt, so keep
+                    // the old one meanwhile.
                     newest = stamped.borrow_and_update().clone().unwrap_or(newest);
                     changed.set(next_stamped(stamped));
                 }
@@ -273,7 +278,8 @@ impl Session {
         self.outbound.send(framed(server_message::Kind::Welcome(welcome))).await
     }
 
-    /// The cluster goes on without the node: its agent says hello again, and reports its pods.
+    /// Returns whether the node's lease expired or the node was deleted. The agent must then reconnect and report its
+    /// pods again.
     fn is_forgotten(&mut self, stamped: &Stamped) -> bool {
         if stamped.leases_since < self.live_at {
             return false;
@@ -284,7 +290,7 @@ impl Session {
         lease.expired
     }
 
-    /// Sends what takes the node to the newest revision, if anything concerns it. `None`: the stream is gone.
+    /// Sends the delta to the latest revision, if any change affects the node. Returns `None` if the stream is closed.
     async fn bring_to(&mut self, stamped: &Arc<Stamped>) -> Option<()> {
         let now = stamped.snapshot.state.revision();
         let have = self.sent.or((self.hello.have > 0 && self.hello.have <= now).then_some(self.hello.have));
@@ -296,12 +302,12 @@ impl Session {
             delta::delta(stamped, &self.node, have)
         } else {
             let (view, node) = (stamped.clone(), self.node.clone());
-            // All services are looked at: not on the threads that everybody else runs on.
+            // A full view scans all Services, so build it off the async worker threads.
             aside(move || delta::delta(&view, &node, have)).await.ok()?
         };
         let mut told = match told {
             Some(told) => told,
-            // First contact with an up-to-date view: one step proves by its digest that the view is right.
+            // An empty delta verifies a resumed view by its digest, and keeps an idle node's view resumable.
             None if self.sent.is_none() || self.last_sent.elapsed() > STEP_EVERY => {
                 delta::step(stamped, &self.node, have.unwrap_or(0))
             }
@@ -314,7 +320,8 @@ impl Session {
             let traced = self.trace(have, now);
             told = told.ending(|last| last.traceparents = traced);
         }
-        // Parts are shared with other nodes, and take no room: while a large view is on its way, heartbeats are heard.
+        // Queue the remaining parts without waiting, so that heartbeats are still read while a large view is in flight.
+        // They are shared with other nodes and use no extra memory.
         let mut parts = told.framed();
         self.outbound.send(parts.next()?).await?;
         parts.try_for_each(|part| self.outbound.send_now(part))?;
@@ -325,7 +332,8 @@ impl Session {
         Some(())
     }
 
-    /// Begins a span for each traced change in a delta, which ends with its acknowledgement; what the delta carries.
+    /// Starts a span for each traced change in a delta, and returns the trace contexts to send with it. The spans end
+    /// when the delta is acknowledged.
     fn trace(&mut self, have: u64, now: u64) -> Vec<String> {
         let mut contexts = self.shared.consensus.traced().between(have, now);
         self.traced.clear();
@@ -343,7 +351,8 @@ impl Session {
         contexts
     }
 
-    /// Everything sent is acknowledged and nothing since concerns this node: it serves `revision` too.
+    /// Advances the node's progress to `revision` if it has acknowledged everything sent. The caller has checked that
+    /// no later change affects it.
     fn note_progress(&mut self, revision: u64) {
         if self.sent == Some(self.acknowledged) && revision > self.acknowledged {
             self.shared.board.advance(&self.node, revision);
@@ -366,7 +375,7 @@ impl Session {
                 });
             }
             agent_message::Kind::Failed(failed) => {
-                // The agent keeps its view and tries again; newer deltas may well be what mends it.
+                // The agent keeps its view and retries. Continue sending, because a newer delta may fix the failure.
                 self.waiting_ack = false;
                 self.shared.board.update(&self.node, |word| word.error = failed.error);
             }
@@ -393,12 +402,13 @@ impl Session {
                 self.shared.board.update(&self.node, |word| word.take_workloads(report));
             }
             agent_message::Kind::Hello(_) => {
-                tracing::warn!(node = self.node, "a second Hello on one stream is ignored")
+                tracing::warn!(node = self.node, "ignoring duplicate Hello on node stream")
             }
         }
     }
 
-    /// A node that is behind with reading is not asked: who waited for it would not hear its heartbeats.
+    /// Forwards a data plane query to the agent. It is dropped if the agent is behind with reading, because waiting
+    /// would block its heartbeats.
     fn ask_dataplane(&mut self, query: DataplaneQuery, reply: oneshot::Sender<DataplaneAnswer>) {
         let query_id = self.next_query;
         self.next_query += 1;
@@ -445,12 +455,12 @@ fn framed(kind: server_message::Kind) -> Framed {
     Framed::of(&ServerMessage { kind: Some(kind) })
 }
 
-/// `None`: the server stops.
+/// Waits for the next cache update. Returns `None` if the server is shutting down.
 async fn next_stamped(mut stamped: watch::Receiver<Newest>) -> Option<watch::Receiver<Newest>> {
     stamped.changed().await.ok().map(|()| stamped)
 }
 
-/// The next question; none when it is time to look whether an idle node needs a step.
+/// Waits for the next query. Yields `None` when it is time to check whether an idle node needs an empty delta.
 async fn next_query(mut queries: mpsc::Receiver<Query>) -> (Option<Query>, mpsc::Receiver<Query>) {
     tokio::select! {
         Some(query) = queries.recv() => (Some(query), queries),
@@ -458,7 +468,7 @@ async fn next_query(mut queries: mpsc::Receiver<Query>) -> (Option<Query>, mpsc:
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "a metric")]
+#[allow(clippy::cast_precision_loss, reason = "metrics tolerate rounding")]
 fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }

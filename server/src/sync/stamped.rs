@@ -1,7 +1,7 @@
-//! A snapshot with everything that nodes' sessions would else each make for themselves: digests of their views, and the
-//! steps to it from the revisions that they stand at. Pure: what is kept here only saves making it again.
+//! A snapshot together with the data that sessions would otherwise each compute: view digests, and deltas from earlier
+//! revisions. Caching does not affect any result.
 //!
-//! INVARIANT: `digest(node)` is that of the node's full view.
+//! Invariant: `digest(node)` equals the digest of the node's full view.
 
 use crate::machine::{Snapshot, State};
 use crate::sync::delta::{Changed, Step, Whole, changed_since, endpoints_of, placed, shared_delta};
@@ -12,27 +12,28 @@ use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Revisions from which steps are kept. Nodes that keep up stand at the last few.
+/// Maximum number of starting revisions for which a delta is cached. Nodes that keep up are at one of the last few.
 const STEPS: usize = 64;
 
-/// Revisions for which a whole view is kept: what followed is sent with it.
+/// Number of revisions for which a [`SharedView`] is reused. The changes since it was built are sent along with it.
 const WHOLE_FOR: u64 = 512;
 
-/// A published snapshot with the digest of everything that all nodes' views share, and of each node's pods.
+/// A published snapshot with cached deltas, the digest of the data that all views share, and the digest of each node's
+/// pods.
 pub struct Stamped {
-    /// The snapshot.
+    /// The snapshot that the cached data describes.
     pub snapshot: Arc<Snapshot>,
-    /// No lease has changed after this revision.
+    /// A revision after which no lease has changed.
     pub leases_since: u64,
     shared: ViewDigest,
     pods: RedBlackTreeMapSync<String, ViewDigest>,
     steps: Mutex<BTreeMap<u64, Arc<Step>>>,
-    /// Made for the first node that needed it, and kept for [`WHOLE_FOR`] revisions.
+    /// Built for the first node that needs it, and reused for [`SHARED_VIEW_MAX_AGE`] revisions.
     whole: Mutex<Option<Arc<Whole>>>,
 }
 
 impl Stamped {
-    /// Stamps a snapshot from scratch: O(state).
+    /// Builds the cache for a snapshot from scratch, in O(state).
     #[must_use]
     pub fn new(snapshot: Arc<Snapshot>) -> Self {
         let mut shared = ViewDigest::default();
@@ -57,7 +58,8 @@ impl Stamped {
         }
     }
 
-    /// Stamps the next snapshot: O(changes between), or from scratch if the window no longer holds them.
+    /// Builds the cache for a later snapshot in O(changes), or from scratch if the history no longer covers the
+    /// changes.
     #[must_use]
     pub fn advance(&self, next: Arc<Snapshot>) -> Self {
         let from = self.snapshot.state.revision();
@@ -87,7 +89,7 @@ impl Stamped {
         let pods = advance_pods(self.pods.clone(), &next.state, &changed);
         let step = Step::of(&next.state, from, (delta, &changed));
         let steps = Mutex::new(BTreeMap::from([(from, Arc::new(step))]));
-        // Nobody waits for one that is being made.
+        // Do not wait for a shared view that is still being built.
         let whole = self.whole.try_lock().ok().and_then(|whole| whole.clone());
         let whole = Mutex::new(whole.filter(|whole| next.state.revision() - whole.revision < WHOLE_FOR));
         let same_leases = next.state.has_leases_of(&self.snapshot.state);
@@ -95,7 +97,7 @@ impl Stamped {
         Self { snapshot: next, leases_since, shared, pods, steps, whole }
     }
 
-    /// Digest of one node's whole view.
+    /// Returns the digest of one node's full view.
     #[must_use]
     pub fn digest(&self, node: &str) -> Vec<u8> {
         let mut digest = self.shared;
@@ -105,11 +107,14 @@ impl Stamped {
         digest.to_bytes()
     }
 
-    /// Everything that nodes share, of this revision or an earlier one, and what takes them here from there. Many may need it at
-    /// once, and each change makes another revision: those that come after the first wait for it.
+    /// Returns the shared view at this or an earlier revision, and the delta from there to this revision.
+    ///
+    /// Many nodes may need it at once while revisions keep advancing, so the first caller builds it and the others
+    /// wait.
     pub(crate) fn whole(&self) -> (Arc<Whole>, Option<Arc<Step>>) {
         let mut kept = self.whole.lock().unwrap_or_else(PoisonError::into_inner);
-        // Endpoints that only left their service would be kept for their connections, of which a new view has none.
+        // Rebuild if the delta removes endpoints of running pods: the agent would retain those for established
+        // connections, which a new view does not have.
         if let Some(whole) = &*kept
             && let Some(step) = self.step_from(whole.revision).filter(|step| !step.releases)
         {
@@ -120,13 +125,13 @@ impl Stamped {
         (whole, None)
     }
 
-    /// Whether a node that stands at a revision needs no whole view.
+    /// Returns whether a node at `revision` can be updated with a delta instead of a full view.
     #[must_use]
     pub fn has_step_from(&self, revision: Option<u64>) -> bool {
         revision.is_some_and(|revision| self.step_from(revision).is_some())
     }
 
-    /// What takes nodes here from a revision; `None`: the window no longer tells.
+    /// Returns the delta from `revision` to this snapshot, or `None` if the history does not cover it.
     pub(crate) fn step_from(&self, revision: u64) -> Option<Arc<Step>> {
         let kept = || self.steps.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(step) = kept().get(&revision) {

@@ -1,18 +1,19 @@
-//! What a node is told, as it is sent: what other nodes are told too is encoded once for all of them.
+//! A node's delta in the form in which it is sent. The data that nodes share is encoded only once for all of them.
 
 use crate::grpc::framed::Framed;
 use bytes::Bytes;
 use fairlead_proto::v1::NodeDelta;
 
-/// Tag of a `ServerMessage`'s delta.
+/// The field number of `delta` in `ServerMessage`.
 const DELTA: u32 = 2;
 
-/// A step of one node's view, in one message or several.
+/// An update to one node's view, as one or more messages.
 #[derive(Clone, Default)]
 pub struct Told(Vec<Part>);
 
-/// One message: an encoding that other nodes get too, and what this one gets beside it. Of a field that both have the second
-/// holds, and lists are joined: so an encoding is read (Protocol Buffers, "Last One Wins").
+/// One message, made of pre-encoded shared fields followed by this node's own fields.
+///
+/// When it is decoded, `own` overrides scalar fields and extends repeated ones (Protocol Buffers, "Last One Wins").
 #[derive(Clone, Default)]
 struct Part {
     shared: Bytes,
@@ -20,20 +21,20 @@ struct Part {
 }
 
 impl Told {
-    /// What nobody else is told.
+    /// Creates a single-message delta with no shared data.
     #[must_use]
     pub fn own(own: NodeDelta) -> Self {
         Self(vec![Part { own, ..Part::default() }])
     }
 
-    /// Adds messages that others get too.
+    /// Appends one message for each pre-encoded part in `shared`, each combined with the fields of `own`.
     #[must_use]
     pub fn and(mut self, shared: &[Bytes], own: &NodeDelta) -> Self {
         self.0.extend(shared.iter().map(|shared| Part { shared: shared.clone(), own: own.clone() }));
         self
     }
 
-    /// Adds something of its own to the last message.
+    /// Modifies the node's own fields in the last message.
     #[must_use]
     pub fn ending(mut self, add: impl FnOnce(&mut NodeDelta)) -> Self {
         if let Some(last) = self.0.last_mut() {
@@ -42,12 +43,12 @@ impl Told {
         self
     }
 
-    /// The messages, in their order.
+    /// Returns the framed messages in order.
     pub fn framed(&self) -> impl Iterator<Item = Framed> + '_ {
         self.0.iter().map(|part| Framed::of_field((DELTA, &part.shared), &part.own))
     }
 
-    /// The deltas, as the node decodes them.
+    /// Decodes the messages as the node would.
     #[cfg(test)]
     pub fn deltas(&self) -> Vec<NodeDelta> {
         use fairlead_proto::v1::{ServerMessage, server_message};

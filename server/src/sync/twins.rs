@@ -1,19 +1,20 @@
-//! Two agents that say that they are one node: a virtual machine that was cloned, a state directory that was copied. Each would
-//! acknowledge what the other one's kernel doesn't hold.
+//! Detects several agents that claim to be the same node, e.g. after a virtual machine was cloned or a state directory
+//! was copied. Each of them would acknowledge revisions that the other's kernel may lack.
 //!
-//! A node that starts anew is another run of its agent, too; but of two runs on one host none is heard after the next one began.
+//! A restart also creates a new run of the agent. The difference is that after a restart, the old run is never heard
+//! from again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// A word may come so much later than it was said.
+/// Maximum expected delay of a report.
 const LATE: Duration = Duration::from_secs(3);
-/// A run that was silent for so long is over.
+/// A run that has been silent for this long is considered ended.
 const OVER: Duration = Duration::from_secs(60);
-/// Runs of one node that are kept: an agent that starts over and over is many.
+/// Maximum number of runs tracked per node. An agent in a crash loop produces many.
 const MOST: usize = 4;
 
-/// One run of an agent.
+/// One run of an agent process, from its start to its exit.
 #[derive(Clone, Debug)]
 struct Run {
     id: String,
@@ -23,12 +24,12 @@ struct Run {
     acknowledged: u64,
 }
 
-/// Runs of every node's agents that were heard of late.
+/// The recently active agent runs of each node.
 #[derive(Clone, Debug, Default)]
 pub struct Twins(HashMap<String, Vec<Run>>);
 
 impl Twins {
-    /// A run of a node's agent was heard then; agents of before say no `id`.
+    /// Records that run `id` of a node's agent was heard from. Older agents send no run ID and are ignored.
     pub fn hear(&mut self, node: &str, (id, address): (&str, &str), (acknowledged, heard): (u64, Instant)) {
         if id.is_empty() {
             return;
@@ -54,7 +55,8 @@ impl Twins {
         }
     }
 
-    /// Where the agents are that say that they are this node, and what both acknowledged; `None`: it is one.
+    /// Returns the addresses of the agents that run concurrently as `node`, and the highest revision that all of them
+    /// have acknowledged. Returns `None` if there are no duplicates.
     #[must_use]
     pub fn of(&self, node: &str, now: Instant) -> Option<(Vec<&str>, u64)> {
         let runs = self.0.get(node).filter(|runs| runs.len() > 1)?;
@@ -69,7 +71,7 @@ impl Twins {
         Some((double.into_iter().map(|run| run.address.as_str()).collect(), acknowledged))
     }
 
-    /// What is wrong, in a sentence.
+    /// Returns the alarm message if any node has duplicate agents.
     #[must_use]
     pub fn alarm(&self, now: Instant) -> Option<String> {
         let mut double: Vec<String> = self
@@ -80,13 +82,14 @@ impl Twins {
         double.sort();
         (!double.is_empty()).then(|| {
             format!(
-                "several agents say that they are one node: {}; where a host or its state directory was copied, stop the copy's agent, remove that directory and let it join under a name of its own",
+                "several agents claim to be the same node: {}; if a host or its state directory was copied, \
+                     stop the copy's agent, remove its state directory and join it under a different name",
                 double.join(", ")
             )
         })
     }
 
-    /// Forgets everything.
+    /// Removes all recorded runs.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -103,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_changes_its_address_is_one_agent() {
+    fn address_change_is_not_a_duplicate() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let mut twins = Twins::default();
@@ -116,25 +119,25 @@ mod tests {
     }
 
     #[test]
-    fn two_that_go_on_beside_each_other_are_told_from_one_that_started_anew() {
+    fn distinguishes_concurrent_agents_from_restart() {
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
         let mut twins = Twins::default();
         let (first, second) = (("a", "10.0.0.1"), ("b", "10.0.0.2"));
         twins.hear("n", first, (7, at(0)));
         twins.hear("n", first, (7, at(10)));
-        // It was started anew; the last word of the run before came late.
+        // The agent restarted, and the old run's last report arrived late.
         twins.hear("n", second, (7, at(11)));
         twins.hear("n", first, (7, at(13)));
         twins.hear("n", second, (8, at(21)));
         assert_eq!(twins.of("n", at(21)), None);
-        // The first one is still there.
+        // The first run is still active.
         twins.hear("n", first, (5, at(22)));
-        assert_eq!(twins.of("n", at(22)), Some((vec!["10.0.0.1", "10.0.0.2"], 5)), "what both have counts");
+        assert_eq!(twins.of("n", at(22)), Some((vec!["10.0.0.1", "10.0.0.2"], 5)), "the lowest acknowledged revision counts");
         assert!(twins.alarm(at(22)).unwrap().contains("n (at 10.0.0.1 and 10.0.0.2)"));
-        assert_eq!(twins.alarm(at(90)), None, "both are gone, and nothing more is heard");
+        assert_eq!(twins.alarm(at(90)), None, "both runs have expired");
         twins.hear("n", second, (9, at(81)));
-        assert!(twins.of("n", at(81)).is_some(), "it stopped lately, and may come back");
+        assert!(twins.of("n", at(81)).is_some(), "a run that stopped recently may still return");
         twins.hear("n", second, (9, at(83)));
         assert_eq!((twins.of("n", at(83)), twins.alarm(at(83))), (None, None));
         for run in 0..100 {

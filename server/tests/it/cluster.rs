@@ -1,4 +1,5 @@
-//! A cluster in one process, on loopback and temporary RocksDBs: members that are started, stopped and killed one by one.
+//! An in-process test cluster on loopback with temporary RocksDB databases. Members can be started, stopped and killed
+//! individually.
 
 pub use crate::silent::Silent;
 use fairlead_proto::internal::v1::{Outcome, Put, command, put};
@@ -13,28 +14,29 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-/// A member on a runtime of its own, which can be killed.
+/// A running member. It has its own runtime, so that it can be killed.
 pub struct Running {
     pub consensus: Consensus,
     runtime: Runtime,
 }
 
-/// Members that know each other.
+/// A set of members that share one initial cluster configuration.
 pub struct Cluster {
     dir: PathBuf,
-    /// Removed with this.
+    /// The temporary directory, which is deleted on drop.
     temporary: Option<tempfile::TempDir>,
-    /// Names and peer addresses.
+    /// The name and peer address of each member.
     pub list: Vec<(String, String)>,
-    /// Those that run.
+    /// Each member by index, or `None` if it is not running.
     pub members: Vec<Option<Running>>,
     snapshot_entries: u64,
-    /// For members that start from now on.
+    /// The election timeout range for members that are started from now on.
     pub election_ms: (u64, u64),
 }
 
 impl Drop for Cluster {
-    /// Waits until databases are closed: a process that ends before takes RocksDB's globals away under its threads.
+    /// Waits for the databases to close. Exiting earlier would destroy RocksDB's globals while its threads still use
+    /// them.
     fn drop(&mut self) {
         let runtimes: Vec<Runtime> = self.members.drain(..).flatten().map(|running| running.runtime).collect();
         let close = || runtimes.into_iter().for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5)));
@@ -50,7 +52,7 @@ impl Running {
             let starting = Consensus::start(config.clone(), Arc::new(Silent));
             match runtime.spawn(starting).await.unwrap() {
                 Ok(consensus) => return Self { consensus, runtime },
-                // The port or the database of a killed member may take a moment to be let go.
+                // A killed member may take a moment to release its port and database.
                 Err(error @ (StartError::Listen { .. } | StartError::Open(_))) => {
                     assert!(Instant::now() < deadline, "{error}");
                 }
@@ -64,7 +66,7 @@ impl Running {
 impl Cluster {
     pub async fn start(count: usize, snapshot_entries: u64) -> Self {
         let mut cluster = Self::prepare(count, snapshot_entries);
-        // Each waits for a majority.
+        // Start them concurrently, because each waits for a quorum.
         let all = (0..count).map(|index| Running::start(cluster.config(index)));
         cluster.members = futures::future::join_all(all).await.into_iter().map(Some).collect();
         cluster
@@ -78,7 +80,7 @@ impl Cluster {
         cluster
     }
 
-    /// One whose data another process has, or will have.
+    /// Creates a cluster in `dir`, which may be shared with another process, without starting any member.
     pub fn at(dir: PathBuf, list: Vec<(String, String)>, snapshot_entries: u64) -> Self {
         Self {
             dir,
@@ -112,20 +114,20 @@ impl Cluster {
         self.members[index] = Some(Running::start(self.config(index)).await);
     }
 
-    /// Hands over and stops.
+    /// Stops a member gracefully, transferring leadership first.
     pub async fn stop_member(&mut self, index: usize) {
         let running = self.members[index].take().unwrap();
         running.consensus.shutdown().await;
         running.runtime.shutdown_background();
     }
 
-    /// Takes a killed member's disk away.
+    /// Moves a killed member's data directory away, to simulate a lost disk.
     pub fn wipe(&self, index: usize) {
         let away = tempfile::tempdir_in(&self.dir).unwrap().keep();
         std::fs::rename(self.data_dir(index), away.join("was")).unwrap();
     }
 
-    /// Drops everything where it stands.
+    /// Stops a member abruptly by dropping its runtime.
     pub fn kill_member(&mut self, index: usize) {
         if let Some(running) = self.members[index].take() {
             running.runtime.shutdown_background();
@@ -136,7 +138,7 @@ impl Cluster {
         &self.members[index].as_ref().unwrap().consensus
     }
 
-    /// What clients see of a member.
+    /// Returns the `Objects` API of a member.
     pub fn face(&self, index: usize) -> ObjectsService {
         let consensus = self.member(index).clone();
         ObjectsService::new(consensus.clone(), Writer::new(consensus), CancellationToken::new())
@@ -155,7 +157,7 @@ impl Cluster {
         }
     }
 
-    /// Creates a namespace through a member, trying again with the same request id while nobody leads.
+    /// Creates a namespace through member `index`, retrying with the same request ID while there is no leader.
     pub async fn create(&self, through: usize, name: &str) -> Outcome {
         let deadline = Instant::now() + Duration::from_secs(15);
         let request = RequestId { client: format!("test-{name}"), sequence: 1, ..RequestId::default() };
@@ -183,7 +185,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until every running member has one revision and one digest.
+    /// Waits until all running members have the same revision and digest.
     pub async fn converge(&self) {
         let deadline = Instant::now() + Duration::from_secs(20);
         loop {
@@ -203,7 +205,7 @@ impl Cluster {
     }
 }
 
-/// The command that creates a namespace.
+/// Returns the command that creates a namespace.
 pub fn create(name: &str) -> command::Kind {
     let metadata = ObjectMeta { name: name.into(), uid: format!("uid-{name}"), ..ObjectMeta::default() };
     let object = Box::new(Namespace { metadata: Some(metadata), ..Namespace::default() }.into());

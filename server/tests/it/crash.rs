@@ -1,5 +1,5 @@
-//! Crashes at every failpoint: a process with three members dies between two steps, as by a power cut to all of them, and what it
-//! acknowledged is there after it.
+//! Crash tests for every failpoint. A child process that runs three members aborts at the failpoint, like a power cut
+//! to all of them, and every write that it acknowledged must survive.
 
 use crate::cluster::Cluster;
 use fairlead_proto::failpoint::{self, Point};
@@ -10,16 +10,17 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Where the process that dies has its data, and its members: set for it only.
+/// Environment variable with the cluster's data directory. It is set only for the child process.
 const PLACE: &str = "FAIRLEAD_TEST_PLACE";
+/// Environment variable with the member list. It is set only for the child process.
 const MEMBERS: &str = "FAIRLEAD_TEST_MEMBERS";
-/// Few, so that snapshots are made, sent and installed, and the log is purged, within seconds.
+/// Small, so that snapshots are built, sent and installed, and the log is purged, within seconds.
 const SNAPSHOT_ENTRIES: u64 = 40;
-/// Then the point was not come to.
+/// The child gives up if it has not reached the failpoint after this many rounds.
 const ROUNDS: u64 = 6;
 
-/// Writes without an end, while a follower is away again and again and comes back too late for the log. Says on its output what
-/// was acknowledged, and in which order.
+/// The child's workload: writes continuously while a follower is repeatedly stopped for long enough to need a snapshot.
+/// Prints each acknowledged write to stdout, in order.
 async fn work(place: PathBuf, members: &str) {
     let list = members.split(',').map(|member| member.split_once('=').unwrap());
     let list = list.map(|(name, address)| (name.to_owned(), address.to_owned())).collect();
@@ -44,7 +45,7 @@ async fn work(place: PathBuf, members: &str) {
     }
 }
 
-/// Lets a process die at a point, and looks at what is left.
+/// Runs a child that aborts the `nth` time it reaches `point`, then restarts the cluster and verifies its data.
 async fn crash(test: &str, point: Point, nth: u64) {
     let mut cluster = Cluster::prepare(3, SNAPSHOT_ENTRIES);
     let members: Vec<String> = cluster.list.iter().map(|(name, address)| format!("{name}={address}")).collect();
@@ -55,7 +56,7 @@ async fn crash(test: &str, point: Point, nth: u64) {
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.signal(), Some(6), "{point:?} {nth}: it did not die there: {said}{errors}");
+    assert_eq!(output.status.signal(), Some(6), "{point:?} {nth}: the child did not abort at the failpoint: {said}{errors}");
     let acknowledged: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("acknowledged ")).collect();
 
     let started = (0..3).map(|index| crate::cluster::Running::start(cluster.config(index)));
@@ -65,7 +66,7 @@ async fn crash(test: &str, point: Point, nth: u64) {
         let names = cluster.names(index).await;
         let lost: Vec<_> = acknowledged.iter().filter(|name| !names.iter().any(|there| there == *name)).collect();
         assert!(lost.is_empty(), "{point:?} {nth}: n{} has lost {lost:?}", index + 1);
-        // At most one write was under way, and one came after the crash.
+        // Allow for one write that was in flight and one made after the crash.
         let others = STANDING_NAMESPACES.len() + 2;
         assert!(
             names.len() <= acknowledged.len() + others,
@@ -75,10 +76,11 @@ async fn crash(test: &str, point: Point, nth: u64) {
         );
     }
     cluster.converge().await;
-    println!("{point:?} {nth}: {} acknowledged, all there", acknowledged.len());
+    println!("{point:?} {nth}: all {} acknowledged writes survived", acknowledged.len());
 }
 
-/// Each test is two processes of one program: the one that looks, and the one that dies.
+/// Runs a crash test. The test binary re-executes itself, so this runs in both the verifying parent and the crashing
+/// child.
 fn crashes(points: Table) {
     let test = &fairlead_testkit::current_test_name();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
@@ -89,7 +91,7 @@ fn crashes(points: Table) {
     runtime.shutdown_timeout(Duration::from_secs(5));
 }
 
-/// Points, and the times they are passed before the crash.
+/// Failpoints, each with the occurrence (counted from 1) at which to crash.
 type Table = &'static [(Point, u64)];
 const WRITES: Table = &[
     (Point::VoteWritten, 1),
@@ -111,22 +113,22 @@ const SNAPSHOTS: Table = &[
 const INSTALLATIONS: Table = &[(Point::SnapshotAdopted, 1), (Point::HalfInstalled, 1), (Point::Installed, 1)];
 
 #[test]
-fn nothing_is_lost_by_a_crash_while_entries_and_votes_are_written() {
+fn survives_crash_while_writing_entries_and_votes() {
     crashes(WRITES);
 }
 
 #[test]
-fn nothing_is_lost_by_a_crash_while_a_snapshot_is_made_and_the_log_purged() {
+fn survives_crash_while_building_snapshot_and_purging_log() {
     crashes(SNAPSHOTS);
 }
 
 #[test]
-fn nothing_is_lost_by_a_crash_while_a_snapshot_is_installed() {
+fn survives_crash_while_installing_snapshot() {
     crashes(INSTALLATIONS);
 }
 
 #[test]
-fn every_failpoint_is_tried() {
+fn every_failpoint_is_covered() {
     let tried: Vec<Point> = [WRITES, SNAPSHOTS, INSTALLATIONS].concat().iter().map(|(point, _)| *point).collect();
     let missing: Vec<Point> = Point::ALL.into_iter().filter(|point| !tried.contains(point)).collect();
     assert!(missing.is_empty(), "{missing:?}");

@@ -1,4 +1,4 @@
-//! A peer face that has nothing to say.
+//! A stub [`PeerApi`] for tests.
 
 use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, ReportNodesRequest, ReportNodesResponse,
@@ -6,7 +6,7 @@ use fairlead_proto::internal::v1::{
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus};
 use fairlead_server::raft::PeerApi;
 
-/// For servers that are tried without one.
+/// Returns an empty response to every request. Used by tests that run Raft without the rest of the server.
 pub struct Silent;
 
 #[tonic::async_trait]

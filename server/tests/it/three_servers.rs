@@ -1,4 +1,4 @@
-//! Three members in one process, on loopback and temporary RocksDBs: writes anywhere, failover, restart, snapshots.
+//! Tests of a three-member in-process cluster: writes through any member, failover, restarts and snapshots.
 
 use crate::cluster::{Cluster, Running, Silent, create};
 use fairlead_proto::internal::v1::{Delete, InitCluster, command};
@@ -16,7 +16,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A request as it comes through a plaintext port.
+/// Wraps `message` in a request as if it had arrived on a plaintext port.
 fn ask<T>(message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.extensions_mut().insert(Caller { identity: Identity::Unsecured, ..Caller::default() });
@@ -24,7 +24,7 @@ fn ask<T>(message: T) -> tonic::Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_through_any_member_are_read_on_every_member_and_survive_the_leader() {
+async fn writes_replicate_to_all_members_and_survive_leader_stop() {
     let mut cluster = Cluster::start(3, 10_000).await;
     for index in 0..3 {
         let outcome = cluster.create(index, &format!("through-{index}")).await;
@@ -47,7 +47,7 @@ async fn writes_through_any_member_are_read_on_every_member_and_survive_the_lead
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_died_is_replaced_without_waiting_for_the_time_of_an_election() {
+async fn dead_leader_is_replaced_before_election_timeout() {
     let mut cluster = Cluster::start(3, 10_000).await;
     let mut leader = cluster.leader().await;
     // A member that waits for this timeout fails the test.
@@ -66,23 +66,23 @@ async fn a_leader_that_died_is_replaced_without_waiting_for_the_time_of_an_elect
     cluster.kill_member(leader);
     assert_eq!(cluster.create(others[0], "after").await.rejection, None);
     assert_ne!(cluster.leader().await, leader);
-    // Two of three: the next one's death leaves nobody who could be elected, and none who stands for it.
+    // Killing the second leader leaves no quorum, so the survivor must not start an election.
     let term = cluster.member(others[0]).status().term;
     let last = cluster.leader().await;
     let left = others.iter().copied().find(|index| *index != last).unwrap();
     cluster.kill_member(last);
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(cluster.member(left).status().term, term, "it asked for votes without a majority");
+    assert_eq!(cluster.member(left).status().term, term, "the survivor started an election without a quorum");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_restarts_leads_only_by_votes() {
+async fn restarted_leader_must_be_reelected() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.create(0, "before").await;
     let leader = cluster.leader().await;
     let term = cluster.member(leader).status().term;
     (0..3).for_each(|index| cluster.kill_member(index));
-    // What it had sent and not stored, the others may have: alone it must not go on in its term.
+    // The others may hold entries that it sent but did not persist, so it must not resume its old term.
     cluster.start_member(leader).await;
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     assert!(!cluster.member(leader).is_leader());
@@ -92,12 +92,12 @@ async fn a_leader_that_restarts_leads_only_by_votes() {
     }
     assert_eq!(cluster.create(leader, "after").await.rejection, None);
     let next = cluster.leader().await;
-    assert!(cluster.member(next).status().term > term, "the term went on after a restart");
+    assert!(cluster.member(next).status().term > term, "the old term was resumed after a restart");
     cluster.converge().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn updates_through_members_in_turn_are_all_made_although_a_member_may_lag() {
+async fn updates_through_alternating_members_succeed_despite_lag() {
     let cluster = Cluster::start(3, 1_000).await;
     cluster.create(0, "a").await;
     let faces = [cluster.face(0), cluster.face(1), cluster.face(2)];
@@ -111,7 +111,8 @@ async fn updates_through_members_in_turn_are_all_made_although_a_member_may_lag(
     let mut last = 0;
     for round in 1..=90 {
         let index = usize::try_from(round % 3).unwrap();
-        // With a revision and without, each right after the other's.
+        // Alternate between conditional and unconditional updates, each immediately after a write through another
+        // member.
         let asked = if round % 2 == 0 { last } else { 0 };
         let done = update(index, round, asked).await.unwrap().into_inner();
         assert!(done.revision > last, "{} after {last}", done.revision);
@@ -126,7 +127,7 @@ async fn updates_through_members_in_turn_are_all_made_although_a_member_may_lag(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_a_revision_that_is_not_reached_waits_for_it() {
+async fn watch_from_future_revision_waits_for_it() {
     let cluster = Cluster::start(3, 1_000).await;
     cluster.create(0, "a").await;
     for index in 0..3 {
@@ -145,14 +146,14 @@ async fn a_watch_from_a_revision_that_is_not_reached_waits_for_it() {
         });
         let event = stream.unwrap().into_inner().next().await.unwrap().unwrap();
         assert_eq!((event.revision, event.object.unwrap().metadata().name.as_str()), (now + 2, names[1].as_str()));
-        // One that never comes is said in time.
+        // A revision that is never reached results in a timeout.
         let said = watch(now + 1_000).await.err().unwrap();
         assert_eq!(said.code(), tonic::Code::DeadlineExceeded, "{said:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_apply_is_not_refused_for_what_a_member_that_lags_still_has() {
+async fn apply_is_not_rejected_by_stale_state_of_lagging_member() {
     let cluster = Cluster::start(3, 1_000).await;
     let init = InitCluster {
         cluster_id: "cluster".into(),
@@ -166,7 +167,7 @@ async fn an_apply_is_not_refused_for_what_a_member_that_lags_still_has() {
     assert_eq!(done.rejection, None);
     let faces = [cluster.face(0), cluster.face(1), cluster.face(2)];
     for round in 0..60 {
-        // Its address can't be changed: it is another service each time.
+        // The ClusterIP is immutable, so the apply fails if it is validated against the deleted Service.
         let manifest = format!(
             r#"{{"apiVersion":"v1","kind":"Service","metadata":{{"name":"s"}},"spec":{{"clusterIP":"10.96.1.{round}","ports":[{{"port":80}}]}}}}"#
         );
@@ -180,7 +181,7 @@ async fn an_apply_is_not_refused_for_what_a_member_that_lags_still_has() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_is_executed_once_whichever_member_takes_it() {
+async fn retry_is_deduplicated_across_members() {
     let cluster = Cluster::start(3, 10_000).await;
     let first = cluster.create(0, "once").await;
     let again = cluster.create(1, "once").await;
@@ -195,7 +196,7 @@ async fn a_retry_is_executed_once_whichever_member_takes_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lagging_member_gets_a_snapshot_and_everyone_restarts_with_everything() {
+async fn lagging_member_installs_snapshot_and_data_survives_restart() {
     let mut cluster = Cluster::start(3, 50).await;
     cluster.create(0, "first").await;
     let leader = cluster.leader().await;
@@ -207,7 +208,7 @@ async fn a_lagging_member_gets_a_snapshot_and_everyone_restarts_with_everything(
     cluster.start_member(lagging).await;
     cluster.converge().await;
     assert_eq!(cluster.names(lagging).await.len(), 303, "with default and kube-system");
-    // The window came with the snapshot: a watcher resumes on the member that was away.
+    // The snapshot includes the history, so a watch can resume on the member that was down.
     let snapshot = cluster.member(lagging).local();
     assert!(snapshot.history.after(snapshot.state.revision() - 200).is_ok());
     drop(snapshot);
@@ -223,7 +224,7 @@ async fn a_lagging_member_gets_a_snapshot_and_everyone_restarts_with_everything(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_is_killed_while_writes_go_on_and_nothing_acknowledged_is_lost() {
+async fn acknowledged_writes_survive_leader_kill() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.create(0, "first").await;
     let mut expected = vec!["first".to_owned()];
@@ -245,7 +246,7 @@ async fn the_leader_is_killed_while_writes_go_on_and_nothing_acknowledged_is_los
         tokio::time::sleep(Duration::from_millis(50)).await;
         cluster.kill_member(leader);
         let acknowledged = writing.await.unwrap();
-        assert!(acknowledged.len() > 20, "the writes went on: {}", acknowledged.len());
+        assert!(acknowledged.len() > 20, "too few writes were acknowledged: {}", acknowledged.len());
         expected.extend(acknowledged);
         cluster.start_member(leader).await;
         let names = cluster.names(leader).await;
@@ -256,7 +257,7 @@ async fn the_leader_is_killed_while_writes_go_on_and_nothing_acknowledged_is_los
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_after_an_acknowledged_write_sees_it_on_every_member() {
+async fn reads_on_every_member_see_acknowledged_writes() {
     let cluster = Cluster::start(3, 10_000).await;
     let writers = (0..6).map(|writer| {
         let cluster = &cluster;
@@ -264,7 +265,7 @@ async fn a_read_after_an_acknowledged_write_sees_it_on_every_member() {
             for count in 0..20 {
                 let name = format!("w{writer}-{count}");
                 let outcome = cluster.create((writer + count) % 3, &name).await;
-                // Its own server has it already, without asking anyone.
+                // The member that took the write has already applied it locally.
                 assert!(cluster.member((writer + count) % 3).local().state.revision() >= outcome.revision);
                 let reader = (writer + count * 2 + 1) % 3;
                 let key = Key::new(Kind::Namespace, "", name);
@@ -281,7 +282,7 @@ async fn a_read_after_an_acknowledged_write_sees_it_on_every_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_are_killed_at_once_and_everything_acknowledged_is_there() {
+async fn acknowledged_writes_survive_killing_all_members() {
     let mut cluster = Cluster::start(3, 40).await;
     let mut written = Vec::new();
     for round in 0..3 {
@@ -304,7 +305,7 @@ async fn all_are_killed_at_once_and_everything_acknowledged_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_quorum_nothing_is_claimed_and_with_it_all_goes_on() {
+async fn reads_and_writes_fail_without_quorum_and_recover() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.create(0, "before").await;
     cluster.kill_member(1);
@@ -315,8 +316,8 @@ async fn without_a_quorum_nothing_is_claimed_and_with_it_all_goes_on() {
     let (write, read) = tokio::join!(write, alone.read());
     assert!(matches!(write, Err(ProposeError::NotProposed(_) | ProposeError::Unknown(_))), "{write:?}");
     assert!(read.is_err());
-    assert!(begun.elapsed() < Duration::from_secs(8), "the answer does not keep a client waiting");
-    // What is local is still served.
+    assert!(begun.elapsed() < Duration::from_secs(8), "requests without a quorum must fail promptly");
+    // Local reads still work.
     assert!(alone.local().state.get(&Key::new(Kind::Namespace, "", "before")).is_some());
     drop(alone);
     cluster.start_member(1).await;
@@ -325,7 +326,7 @@ async fn without_a_quorum_nothing_is_claimed_and_with_it_all_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_lost_its_disk_gets_everything_back_before_it_votes() {
+async fn wiped_member_recovers_data_before_voting() {
     let mut cluster = Cluster::start(3, 10_000).await;
     for count in 0..20 {
         cluster.create(0, &format!("kept-{count}")).await;
@@ -340,7 +341,7 @@ async fn a_member_that_lost_its_disk_gets_everything_back_before_it_votes() {
     cluster.kill_member(leader);
     cluster.wipe(wiped);
     cluster.start_member(stale).await;
-    // These two are a majority, but one lacks the write and the other has forgotten that it had it: they wait.
+    // These two form a majority, but one never received the write and the other lost it, so they must wait.
     let returning = cluster.config(wiped);
     let returning = tokio::spawn(Consensus::start(returning, Arc::new(Silent)));
     assert!(cluster.member(stale).read().await.is_err());
@@ -355,10 +356,10 @@ async fn a_member_that_lost_its_disk_gets_everything_back_before_it_votes() {
     cluster.converge().await;
     let deadline = Instant::now() + Duration::from_secs(10);
     while cluster.member(wiped).is_returning() {
-        assert!(Instant::now() < deadline, "it has everything back");
+        assert!(Instant::now() < deadline, "the member did not finish recovering its data");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // It is a full member again: with it, two are enough.
+    // It is a voter again, so it forms a quorum with one other member.
     let leader = cluster.leader().await;
     let killed = if leader == wiped { stale } else { leader };
     cluster.kill_member(killed);
@@ -367,7 +368,7 @@ async fn a_member_that_lost_its_disk_gets_everything_back_before_it_votes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_member_is_not_new_as_long_as_nobody_can_say_so() {
+async fn empty_member_waits_for_peers_before_bootstrapping() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.create(0, "kept").await;
     cluster.converge().await;
@@ -376,7 +377,7 @@ async fn an_empty_member_is_not_new_as_long_as_nobody_can_say_so() {
     let config = cluster.config(1);
     let wiped = tokio::spawn(Running::start(config));
     tokio::time::sleep(Duration::from_secs(1)).await;
-    assert!(!wiped.is_finished(), "it would found a cluster without what it acknowledged");
+    assert!(!wiped.is_finished(), "the wiped member must not bootstrap a cluster without its acknowledged writes");
     cluster.start_member(0).await;
     cluster.start_member(2).await;
     cluster.members[1] = Some(wiped.await.unwrap());
@@ -384,7 +385,7 @@ async fn an_empty_member_is_not_new_as_long_as_nobody_can_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_goes_on_feeding_a_member_that_lost_its_disk() {
+async fn leader_replicates_to_wiped_member() {
     let mut cluster = Cluster::start(3, 10_000).await;
     for count in 0..20 {
         cluster.create(0, &format!("kept-{count}")).await;
@@ -400,11 +401,11 @@ async fn a_leader_goes_on_feeding_a_member_that_lost_its_disk() {
     }
     cluster.create(wiped, "after").await;
     cluster.converge().await;
-    assert_eq!(cluster.leader().await, leader, "nobody was disturbed");
+    assert_eq!(cluster.leader().await, leader, "the leader must not change");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_the_leader_hands_over_and_status_says_who_leads() {
+async fn graceful_stop_transfers_leadership() {
     let mut cluster = Cluster::start(3, 10_000).await;
     cluster.create(0, "one").await;
     cluster.converge().await;
@@ -416,27 +417,27 @@ async fn stopping_the_leader_hands_over_and_status_says_who_leads() {
     let other = (leader + 1) % 3;
     let term = status.term;
     cluster.stop_member(leader).await;
-    // The heir leads already: nobody waited for an election time-out.
+    // The successor is already the leader, without waiting for an election timeout.
     let found = cluster.member(other).status();
     assert!(found.term > term && found.leader.is_some() && found.leader != Some(status.id), "{found:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_of_different_lists_do_not_mix() {
+async fn member_with_different_initial_cluster_cannot_join() {
     let mut cluster = Cluster::prepare(3, 10_000);
     let (zero, one) = tokio::join!(Running::start(cluster.config(0)), Running::start(cluster.config(1)));
     (cluster.members[0], cluster.members[1]) = (Some(zero), Some(one));
     cluster.create(0, "one").await;
-    // The third one knows the others by another name.
+    // The third member's configuration has a different name for the first member.
     let mut stranger = cluster.config(2);
     stranger.initial_cluster[0].0 = "other".into();
     let starting = Consensus::start(stranger, Arc::new(Silent));
-    assert!(tokio::time::timeout(Duration::from_millis(1_500), starting).await.is_err(), "nobody answers it");
+    assert!(tokio::time::timeout(Duration::from_millis(1_500), starting).await.is_err(), "the other members must not accept it");
     assert_eq!(cluster.create(1, "two").await.rejection, None);
 }
 
 #[tokio::test]
-async fn what_can_not_start_says_what_to_do() {
+async fn start_errors_are_actionable() {
     let cluster = Cluster::prepare(2, 10_000);
     let refusal = async |change: &dyn Fn(&mut ConsensusConfig)| {
         let mut config = cluster.config(0);
@@ -460,12 +461,12 @@ async fn what_can_not_start_says_what_to_do() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_member_alone_is_a_cluster_and_knows_its_directory() {
+async fn single_member_restarts_and_rejects_foreign_data_dir() {
     let mut cluster = Cluster::start(1, 10_000).await;
     assert_eq!(cluster.create(0, "alone").await.rejection, None);
     let deadline = Instant::now() + Duration::from_secs(5);
     while cluster.member(0).members()[0].grpc_address != "grpc-of-n1" {
-        assert!(Instant::now() < deadline, "the member tells its gRPC address");
+        assert!(Instant::now() < deadline, "the member did not publish its gRPC address");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     cluster.stop_member(0).await;
@@ -476,11 +477,11 @@ async fn one_member_alone_is_a_cluster_and_knows_its_directory() {
         match Consensus::start(foreign.clone(), Arc::new(Silent)).await {
             Err(error) if error.to_string().contains("belongs to") => break error.to_string(),
             Err(error) => assert!(Instant::now() < deadline, "{error}"),
-            Ok(_) => panic!("another cluster's directory was taken"),
+            Ok(_) => panic!("started with another cluster's data directory"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    assert!(refusal.contains("--data-dir"), "it says what to do: {refusal}");
+    assert!(refusal.contains("--data-dir"), "the error must name the flag to change: {refusal}");
     cluster.start_member(0).await;
     assert!(cluster.names(0).await.contains(&"alone".to_owned()));
 }
