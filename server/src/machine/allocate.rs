@@ -1,34 +1,33 @@
-//! Pools of ClusterIPs and NodePorts: which numbers are free, and which one is next. Pure; a clone costs O(1), every
-//! operation O(log n).
+//! Allocation pools for ClusterIPs and NodePorts. Cloning a pool is O(1); allocating and releasing are O(log n).
 //!
-//! Dynamic allocation leaves a static band at the low end for addresses that users choose (KEP-3070 for addresses,
-//! KEP-3668 for ports) and enters it only when the rest is full. A pool knows no owners: that the numbers taken are
-//! those that services hold is kept by `State::replace`, its only user.
+//! Dynamic allocation leaves a static band at the low end for values that users choose (KEP-3070 for addresses,
+//! KEP-3668 for ports), and uses that band only when the rest is full. A pool does not track owners. `State::replace`
+//! keeps the allocated values equal to those that Services hold.
 
 use crate::machine::ranges::family_of;
 use ipnet::IpNet;
 use rpds::RedBlackTreeMapSync;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// A range of numbers, each free or taken.
+/// A range of numbers, each either free or allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     first: u128,
     last: u128,
-    /// First number of the dynamic band; below it lies the static one.
+    /// The first number of the dynamic band. The static band lies below it.
     dynamic: u128,
-    /// Maximal free intervals: last number to first.
+    /// The maximal free intervals, as a map from each interval's last number to its first.
     free: RedBlackTreeMapSync<u128, u128>,
 }
 
 impl Pool {
-    /// A pool without numbers.
+    /// Creates a pool that contains no numbers.
     #[must_use]
     pub fn empty() -> Self {
         Self { first: 1, last: 0, dynamic: 1, free: RedBlackTreeMapSync::new_sync() }
     }
 
-    /// All free; `static_band` numbers at the low end are kept for explicit requests.
+    /// Creates a pool with all of `first..=last` free. The lowest `static_band` numbers form the static band.
     #[must_use]
     pub fn new(first: u128, last: u128, static_band: u128) -> Self {
         if first > last {
@@ -40,26 +39,26 @@ impl Pool {
         Self { first, last, dynamic, free }
     }
 
-    /// Ports `first..=last`.
+    /// Creates a pool of the ports `first..=last`.
     #[must_use]
     pub fn of_ports(first: u16, last: u16) -> Self {
         let size = (u128::from(last) + 1).saturating_sub(u128::from(first));
         Self::new(first.into(), last.into(), port_band(size))
     }
 
-    /// The number belongs to the pool.
+    /// Returns true if `number` is in the pool's range.
     #[must_use]
     pub fn contains(&self, number: u128) -> bool {
         self.first <= number && number <= self.last
     }
 
-    /// The number belongs to the pool and nobody has it.
+    /// Returns true if `number` is in the pool's range and not allocated.
     #[must_use]
     pub fn is_free(&self, number: u128) -> bool {
         self.free_from(number) == Some(number)
     }
 
-    /// Takes a number; false if it isn't free.
+    /// Allocates `number`. Returns false if it is not free.
     pub fn take(&mut self, number: u128) -> bool {
         let Some((end, start)) = self.free.range(number..).next().map(|(end, start)| (*end, *start)) else {
             return false;
@@ -77,7 +76,7 @@ impl Pool {
         true
     }
 
-    /// Gives a number back; false if it isn't taken.
+    /// Releases `number`. Returns false if it is not allocated.
     pub fn release(&mut self, number: u128) -> bool {
         if !self.contains(number) || self.is_free(number) {
             return false;
@@ -97,8 +96,10 @@ impl Pool {
         true
     }
 
-    /// The free number that a dynamic request gets: the next one from a place that `seed` picks in the dynamic band,
-    /// around its end; then the same in the static band. `None`: the pool is full.
+    /// Returns the number that a dynamic allocation would get, or `None` if the pool is full.
+    ///
+    /// The search starts at the position in the dynamic band that `seed` selects and wraps around. If that band is
+    /// full, the static band is searched in the same way.
     #[must_use]
     pub fn next(&self, seed: u64) -> Option<u128> {
         self.next_except(seed, |_| None)
@@ -124,7 +125,7 @@ impl Pool {
         upper.or_else(|| (self.first < self.dynamic).then(|| next_within(self.first, self.dynamic - 1)).flatten())
     }
 
-    /// Taken numbers.
+    /// Returns how many numbers are allocated.
     #[must_use]
     pub fn taken(&self) -> u128 {
         if self.first > self.last {
@@ -134,43 +135,43 @@ impl Pool {
         self.last - self.first + 1 - free
     }
 
-    /// The smallest free number at or above one.
+    /// Returns the smallest free number that is at least `number`.
     fn free_from(&self, number: u128) -> Option<u128> {
         self.free.range(number..).next().map(|(_, start)| number.max(*start))
     }
 }
 
-/// A ClusterIP range: one CIDR of one family. The network address, and IPv4's broadcast address, are never handed out.
+/// The pool of ClusterIPs in one CIDR. The network address and the IPv4 broadcast address are never allocated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     net: Option<IpNet>,
     pool: Pool,
 }
 
-/// Why an explicit address can't be had; the texts are Kubernetes'.
+/// Why a requested ClusterIP cannot be allocated. The messages match Kubernetes'.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// Another service has it.
+    /// Another Service holds the address.
     #[error("provided IP is already allocated")]
     Taken,
-    /// It isn't the cluster's to give.
+    /// The address is not a usable address of the Service CIDR.
     #[error("the provided IP ({address}) is not in the valid range. The range of valid IPs is {range}")]
     OutOfRange {
-        /// What was asked for.
+        /// The requested address.
         address: String,
-        /// The service CIDR.
+        /// The Service CIDR.
         range: String,
     },
 }
 
 impl Addresses {
-    /// No range: nothing can be allocated.
+    /// Creates a pool without a range, from which nothing can be allocated.
     #[must_use]
     pub fn empty() -> Self {
         Self { net: None, pool: Pool::empty() }
     }
 
-    /// Every usable address of a CIDR.
+    /// Creates a pool of all usable addresses in `net`.
     #[must_use]
     pub fn of_cidr(net: IpNet) -> Self {
         let net = net.trunc();
@@ -181,28 +182,28 @@ impl Addresses {
         Self { net: Some(net), pool }
     }
 
-    /// `IPv4` or `IPv6`, as Kubernetes calls a family.
+    /// Returns the Kubernetes name of the address family: `IPv4` or `IPv6`.
     #[must_use]
     pub fn family(&self) -> &'static str {
         self.net.map_or("IPv4", |net| family_of(net.addr()))
     }
 
-    /// The CIDR; `None` before the cluster is founded.
+    /// Returns the CIDR, or `None` before the cluster is initialized.
     #[must_use]
     pub fn network(&self) -> Option<IpNet> {
         self.net
     }
 
-    /// The CIDR as text.
+    /// Returns the CIDR as a string, which is empty before the cluster is initialized.
     #[must_use]
     pub fn range(&self) -> String {
         self.net.map(|net| net.to_string()).unwrap_or_default()
     }
 
-    /// May this address be taken?
+    /// Checks that `address` can be allocated.
     ///
     /// # Errors
-    /// [`Refused`] says why not.
+    /// Returns [`AddressError`] if it is out of range or already allocated.
     pub fn check(&self, address: IpAddr) -> Result<(), Refused> {
         let ours = self.net.is_some_and(|net| net.contains(&address)) && self.pool.contains(number(address));
         if !ours {
@@ -211,17 +212,17 @@ impl Addresses {
         if self.pool.is_free(number(address)) { Ok(()) } else { Err(Refused::Taken) }
     }
 
-    /// Takes an address; false if it isn't free.
+    /// Allocates `address`. Returns false if it is not free.
     pub fn take(&mut self, address: IpAddr) -> bool {
         self.check(address).is_ok() && self.pool.take(number(address))
     }
 
-    /// Gives an address back; false if it wasn't taken.
+    /// Releases `address`. Returns false if it is not allocated.
     pub fn release(&mut self, address: IpAddr) -> bool {
         self.net.is_some_and(|net| net.contains(&address)) && self.pool.release(number(address))
     }
 
-    /// The address that a dynamic request gets; `None`: the range is full.
+    /// Returns the address that a dynamic allocation would get, or `None` if the range is full.
     #[must_use]
     pub fn next(&self, seed: u64) -> Option<IpAddr> {
         self.address(self.pool.next(seed)?)
@@ -240,32 +241,36 @@ impl Addresses {
         }
     }
 
-    /// Taken addresses.
+    /// Returns how many addresses are allocated.
     #[must_use]
     pub fn taken(&self) -> u128 {
         self.pool.taken()
     }
 }
 
-/// Where a search starts: spreads requests over the range, the same on every server. FNV-1a of the request's own
-/// identity: it needs to be even, not secret.
+/// Hashes the identity of a request into a seed for [`Pool::next`].
+///
+/// The seed spreads allocations over the range and is the same on every server. FNV-1a suffices because the result must
+/// be evenly distributed but need not be unpredictable.
 #[must_use]
 pub fn seed(parts: &[&str]) -> u64 {
     let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
     for byte in parts.iter().flat_map(|part| part.bytes().chain([0xff])) {
         hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     }
-    // FNV's low bits follow the input's last byte too closely for a modulus.
+    // Mix in the high bits: FNV's low bits depend too directly on the last input byte to be used with a modulus.
     hash ^ (hash >> 32)
 }
 
-/// Static band of an address range (KEP-3070): `min(max(16, size/16), 256)`, none for 16 addresses or fewer.
+/// Returns the size of the static band of an address range (KEP-3070): `min(max(16, size/16), 256)`, or 0 for 16
+/// addresses or fewer.
 #[must_use]
 pub fn address_band(size: u128) -> u128 {
     if size <= 16 { 0 } else { (size / 16).clamp(16, 256) }
 }
 
-/// Static band of a port range (KEP-3668): `min(max(16, size/32), 128)`, none for 16 ports or fewer.
+/// Returns the size of the static band of a port range (KEP-3668): `min(max(16, size/32), 128)`, or 0 for 16 ports or
+/// fewer.
 #[must_use]
 pub fn port_band(size: u128) -> u128 {
     if size <= 16 { 0 } else { (size / 32).clamp(16, 128) }
@@ -285,7 +290,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn bands_are_kubernetes() {
+    fn static_band_sizes_match_kubernetes() {
         for (size, band) in [
             (1_u128, 0),
             (8, 0),
@@ -298,15 +303,15 @@ mod tests {
             (1 << 20, 256),
             (u128::MAX, 256),
         ] {
-            assert_eq!(address_band(size), band, "of {size} addresses");
+            assert_eq!(address_band(size), band, "range of {size} addresses");
         }
         for (size, band) in [(1_u128, 0), (16, 0), (17, 16), (512, 16), (2768, 86), (4096, 128), (65_535, 128)] {
-            assert_eq!(port_band(size), band, "of {size} ports");
+            assert_eq!(port_band(size), band, "range of {size} ports");
         }
     }
 
     #[test]
-    fn every_prefix_length_gives_its_usable_addresses_once_the_dynamic_ones_first() {
+    fn allocates_each_usable_address_once_dynamic_band_first() {
         for length in 0..=32_u8 {
             every_address_once(&format!("10.96.0.0/{length}"), (32 - length, 2));
         }
@@ -315,7 +320,8 @@ mod tests {
         }
     }
 
-    /// Takes up to 600 addresses of a range with `bits` host bits, `reserved` addresses of which are never given.
+    /// Allocates and releases up to 600 addresses of a range that has `bits` host bits and `reserved` unusable
+    /// addresses.
     fn every_address_once(cidr: &str, (bits, reserved): (u8, u128)) {
         let net: IpNet = cidr.parse().unwrap();
         let mut addresses = Addresses::of_cidr(net);
@@ -330,7 +336,7 @@ mod tests {
             assert!(address.is_ipv6() || address != net.broadcast(), "{address} of {cidr}");
             assert!(seen.insert(address));
             let offset = number(address) - base;
-            assert_eq!(offset > band, count < usable - band.min(usable), "{cidr}: {offset} came as number {count}");
+            assert_eq!(offset > band, count < usable - band.min(usable), "{cidr}: allocation {count} got offset {offset}");
         }
         assert_eq!(addresses.next(1).is_none(), usable <= 600, "{cidr}");
         assert_eq!(addresses.taken(), usable.min(600));
@@ -341,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_the_clusters_is_refused() {
+    fn rejects_addresses_outside_range() {
         let addresses = Addresses::of_cidr("10.96.0.0/28".parse().unwrap());
         for (address, ours) in [
             ("10.96.0.0", false),
@@ -358,21 +364,21 @@ mod tests {
     }
 
     #[test]
-    fn seeds_spread_over_the_range() {
+    fn seeds_spread_over_range() {
         let mut first = BTreeSet::new();
         let addresses = Addresses::of_cidr("10.96.0.0/20".parse().unwrap());
         for index in 0..200 {
             first.insert(addresses.next(seed(&["0b4d-uid", &index.to_string()])));
         }
-        assert!(first.len() > 180, "only {} different starts of 200", first.len());
+        assert!(first.len() > 180, "only {} of 200 start positions are distinct", first.len());
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(200))]
 
-        /// Against a plain set.
+        /// Compares the pool with a `BTreeSet` model.
         #[test]
-        fn a_pool_is_a_set(first in 0_u16..40, size in 1_u16..60, steps in prop::collection::vec((any::<bool>(), 0_u16..110), 0..120)) {
+        fn pool_matches_set_model(first in 0_u16..40, size in 1_u16..60, steps in prop::collection::vec((any::<bool>(), 0_u16..110), 0..120)) {
             let mut pool = Pool::of_ports(first, first + size - 1);
             let range = u128::from(first)..u128::from(first + size);
             let mut taken = BTreeSet::new();

@@ -1,9 +1,12 @@
-//! Overlapping networks: two nodes' pod networks that share addresses, or one address that pods of two nodes have
-//! (every podman or docker host has its own 10.88.0.2). Found in the entry that makes them, before an endpoint uses
-//! them, and reported as a condition on the object that came later; who was there first keeps serving.
+//! Detects network conflicts: overlapping pod CIDRs of two nodes, and one address used by pods on two nodes. The latter
+//! is common because every Podman or Docker host has its own 10.88.0.2.
 //!
-//! INVARIANT: of the pods that claim an address, those of exactly one existing node are without its condition
-//! ([`address_conflict`]); no two nodes without [`CIDR_CONFLICT`] overlap. Conditions are memory: they say who was first.
+//! A conflict is detected in the entry that creates it, before any endpoint uses the address. It is reported as a
+//! condition on the object that came later, and the earlier object keeps serving.
+//!
+//! Invariants: among the pods that claim an address, those of exactly one existing node lack the conflict condition
+//! ([`address_conflict_type`]). No two nodes without [`CIDR_CONFLICT`] overlap. The conditions are therefore also the
+//! record of which object came first.
 
 use crate::machine::State;
 use crate::machine::derive::{self, claimed_addresses, has_condition, node_of};
@@ -13,20 +16,21 @@ use fairlead_proto::v1::{Condition, Kind, Node, Pod};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// Node condition, True: the node's pod network overlaps another's; its pods are no endpoints (at addresses of the
-/// node itself they are).
+/// Node condition that is True if the node's pod CIDR overlaps another node's. Its pods are then not endpoints, except
+/// at the node's own addresses.
 pub const CIDR_CONFLICT: &str = "PodCIDRConflict";
-/// Pod condition, True: a pod of another node has the address already; this one is no endpoint.
+/// Pod condition that is True if a pod on another node already has this pod's address. The pod is then not an endpoint
+/// at that address.
 pub const ADDRESS_CONFLICT: &str = "PodIPConflict";
-/// The same of the IPv6 address of a pod that may have one of each family: it is no endpoint there.
+/// Like [`ADDRESS_CONFLICT`], for the IPv6 address of a pod in a dual-stack cluster.
 pub const IPV6_CONFLICT: &str = "PodIPv6Conflict";
 
-/// The condition that says that an address of a pod is another node's pod's already.
+/// Returns the type of the pod condition that reports a conflict on `address`.
 pub(super) fn address_conflict(address: IpAddr, stack: Stack) -> &'static str {
     if stack == Stack::Dual && address.is_ipv6() { IPV6_CONFLICT } else { ADDRESS_CONFLICT }
 }
 
-/// Sets or removes a pod's conflict conditions, as they would be if the pod were written now.
+/// Sets or removes the conflict conditions of a pod that is about to be written.
 pub(super) fn mark_pod(state: &State, pod: &mut Pod, now: &str) {
     let stack = state.stack();
     let claimed = claimed_addresses(pod, stack);
@@ -38,7 +42,8 @@ pub(super) fn mark_pod(state: &State, pod: &mut Pod, now: &str) {
     }
 }
 
-/// Sets or removes a node's conflict condition. One that stands is kept while the networks stay the same.
+/// Sets or removes the conflict condition of a node that is about to be written. While the node's pod CIDRs are
+/// unchanged, the stored condition is preserved.
 pub(super) fn mark_node(state: &State, node: &mut Node, now: &str) {
     let name = node_name(node).to_owned();
     let old = state.peek(&Key::new(Kind::Node, "", &name)).and_then(|object| object.as_node());
@@ -51,7 +56,8 @@ pub(super) fn mark_node(state: &State, node: &mut Node, now: &str) {
     set_node(node, message, now);
 }
 
-/// A node whose conflict condition no longer holds, with it removed or naming another; `None` if all hold.
+/// Finds a node whose conflict condition is out of date, and returns it with the condition removed or naming a
+/// different node. Returns `None` if all conditions are current.
 pub(super) fn solved_node(state: &State, now: &str) -> Option<Node> {
     let conflicted = state.nodes().filter(|node| derive::is_conflicted(node));
     for node in conflicted {
@@ -64,7 +70,7 @@ pub(super) fn solved_node(state: &State, now: &str) -> Option<Node> {
     None
 }
 
-/// The pods at an address whose condition must change, changed.
+/// Returns updated copies of the pods at `address` whose conflict condition is out of date.
 pub(super) fn solved_pods(state: &State, address: IpAddr, now: &str) -> Vec<Pod> {
     let condition = address_conflict(address, state.stack());
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
@@ -89,7 +95,7 @@ pub(super) fn solved_pods(state: &State, address: IpAddr, now: &str) -> Vec<Pod>
     changed
 }
 
-/// Puts a condition in place of the one of its type, keeping the time of the last transition if the status is the same.
+/// Adds a condition or replaces the one of the same type. Preserves the transition time if the status is unchanged.
 pub(super) fn set_condition(conditions: &mut Vec<Condition>, mut new: Condition) {
     match conditions.iter_mut().find(|one| one.r#type == new.r#type) {
         Some(old) => {
@@ -102,13 +108,13 @@ pub(super) fn set_condition(conditions: &mut Vec<Condition>, mut new: Condition)
     }
 }
 
-fn set_pod(pod: &mut Pod, condition: &str, how: (Option<String>, &str)) {
-    let holds = pod.status.as_ref().is_some_and(|status| status.conditions.iter().any(|one| one.r#type == condition));
-    if how.0.is_none() && !holds {
+fn set_pod(pod: &mut Pod, condition_type: &str, (message, now): (Option<String>, &str)) {
+    let is_set = pod.status.iter().flat_map(|status| &status.conditions).any(|one| one.r#type == condition_type);
+    if message.is_none() && !is_set {
         return;
     }
     let status = pod.status.get_or_insert_default();
-    set_or_remove(&mut status.conditions, (condition, "AddressInUse"), how);
+    set_or_remove(&mut status.conditions, (condition_type, "AddressInUse"), (message, now));
 }
 
 fn set_node(node: &mut Node, message: Option<String>, now: &str) {
@@ -121,8 +127,8 @@ fn set_node(node: &mut Node, message: Option<String>, now: &str) {
     set_or_remove(&mut status.conditions, (CIDR_CONFLICT, "OverlappingPodCIDR"), (message, now));
 }
 
-fn set_or_remove(conditions: &mut Vec<Condition>, what: (&str, &str), how: (Option<String>, &str)) {
-    let ((name, reason), (message, now)) = (what, how);
+/// Sets a condition to True with `message`, or removes it if there is no message.
+fn set_or_remove(conditions: &mut Vec<Condition>, (name, reason): (&str, &str), (message, now): (Option<String>, &str)) {
     let Some(message) = message else {
         conditions.retain(|one| one.r#type != name);
         return;
@@ -140,7 +146,7 @@ fn set_or_remove(conditions: &mut Vec<Condition>, what: (&str, &str), how: (Opti
     );
 }
 
-/// What to say if a pod of another node holds the address already.
+/// Returns the conflict message if a pod on another node already holds `address`.
 fn rival(state: &State, pod: &Pod, address: IpAddr) -> Option<String> {
     if !exists(state, pod) {
         return None;
@@ -162,7 +168,7 @@ fn conflict_message(pod: &Pod, first: &Pod, address: IpAddr) -> String {
     )
 }
 
-/// What to say if a node's pod network overlaps that of one without a conflict.
+/// Returns the conflict message if the node's pod CIDR overlaps that of a node that has no conflict itself.
 fn overlap(state: &State, node: &Node) -> Option<String> {
     let own = networks(node);
     let name = node_name(node);
@@ -195,7 +201,7 @@ fn networks(node: &Node) -> Vec<IpNet> {
     networks
 }
 
-/// True if nodes' networks differ, so that a conflict may have been solved.
+/// Returns true if a node's pod CIDRs changed, which may have resolved a conflict.
 pub(super) fn networks_differ(old: Option<&Node>, new: Option<&Node>) -> bool {
     old.map(networks).unwrap_or_default() != new.map(networks).unwrap_or_default()
 }
@@ -208,6 +214,7 @@ fn exists(state: &State, pod: &Pod) -> bool {
     node_of(pod).is_some_and(|node| state.has(&Key::new(Kind::Node, "", node)))
 }
 
+/// Returns a sort key that puts older pods first and breaks ties by name.
 fn age(pod: &Pod) -> (String, String) {
     (pod.metadata.as_ref().map(|metadata| metadata.creation_timestamp.clone()).unwrap_or_default(), path(pod))
 }

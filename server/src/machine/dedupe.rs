@@ -1,10 +1,12 @@
-//! Request ids: a write that is retried is executed once. Each client has a session of its recent outcomes, in the
-//! state, bounded, and evicted by log position, never by a clock.
+//! Deduplicates retried writes by request ID.
 //!
-//! Law: an entry with a request id that was executed before is not executed again; it gets its first outcome, or
-//! `UNKNOWN_OUTCOME` if that was forgotten. A rejected entry was not executed: deciding it again is its first
-//! execution. The law needs a session's first request to be told apart from one of a forgotten session: by
-//! `RequestId.since`, or, without it, only by a sequence above 1.
+//! Each client has a session in the state that caches its recent outcomes. Sessions are bounded and are evicted by log
+//! position, never by a clock.
+//!
+//! Invariant: an entry whose request ID was already executed is not executed again. It gets the original outcome, or
+//! `UNKNOWN_OUTCOME` if that was evicted. A rejected entry does not count as executed, so its retry is evaluated
+//! afresh. The invariant requires distinguishing a client's first request from a request of an evicted session.
+//! `RequestId.since` does that; without it, only a sequence number above 1 identifies an evicted session.
 
 use crate::machine::{State, TouchedRecords, outcome};
 use fairlead_proto::internal::v1::Outcome;
@@ -13,15 +15,17 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::RequestId;
 use std::sync::Arc;
 
-/// Outcomes kept for a client: more requests than that can't be in flight at once.
+/// Maximum number of cached outcomes per client. A client must not have more requests than this in flight.
 pub const WRITES_PER_CLIENT: usize = 64;
-/// Sessions kept.
+/// Maximum number of sessions.
 pub const CLIENTS: usize = 4096;
-/// Longest client name, bytes.
+/// Maximum length of a client ID, in bytes.
 pub const CLIENT_BYTES: usize = 64;
 
-/// The answer to a request that is not to be executed: a duplicate, with its object as it is now, a forgotten or a malformed
-/// one. `None`: execute it.
+/// Returns the response for a request that must not be executed, or `None` if it should be executed.
+///
+/// A duplicate gets its cached outcome and the current version of its object. A request whose ID is malformed or whose
+/// outcome may have been evicted is rejected.
 pub(super) fn recall(state: &State, id: Option<&RequestId>) -> Option<(Outcome, Option<ObjectRef>)> {
     let id = id.filter(|id| !id.client.is_empty() && !mutant::is_on(Mutant::NoDedupe))?;
     let reject = |rejection| Some((outcome::rejected(state.revision(), rejection), None));
@@ -47,7 +51,7 @@ pub(super) fn recall(state: &State, id: Option<&RequestId>) -> Option<(Outcome, 
     }
 }
 
-/// Keeps the outcome of a request that was executed; forgets the oldest beyond the bounds.
+/// Caches the outcome of an executed request, and evicts the oldest outcomes and sessions that exceed the limits.
 pub(super) fn remember(state: &mut State, (id, outcome): (Option<&RequestId>, &Outcome), touched: &mut TouchedRecords) {
     let Some(id) = id.filter(|id| !id.client.is_empty() && outcome.rejection.is_none()) else {
         return;
@@ -72,11 +76,13 @@ pub(super) fn remember(state: &mut State, (id, outcome): (Option<&RequestId>, &O
     }
 }
 
-/// The machine version from which whoever has seen the newest revision is a new client.
+/// The machine version from which a client without a session counts as new if its `since` is the current revision.
 const NEWEST_IS_NEW: u32 = 3;
 
-/// A client without a session may have had one. Not if it began at the newest revision: all that it can have executed
-/// since changed nothing, and would change nothing again.
+/// Returns true if a client without a session may have had one that was evicted.
+///
+/// A client that started at the current revision is treated as new: anything it has executed since then changed
+/// nothing, so executing it again is harmless.
 fn maybe_forgotten(state: &State, id: &RequestId) -> bool {
     match id.since {
         0 => id.sequence > 1 && state.dedupe_floor > 0,
@@ -91,8 +97,8 @@ fn oldest_beyond_bound(state: &State, client: &str) -> Option<u64> {
     oldest.filter(|_| writes.count() >= WRITES_PER_CLIENT)
 }
 
-/// The floor is the revision of the newest outcome that a forgotten session held: whoever saw a later revision before
-/// its first write has had no such session.
+/// Evicts a session and raises the dedupe floor, the highest revision among the outcomes of evicted sessions. A client
+/// that saw a later revision before its first write cannot have owned an evicted session.
 fn forget_session(state: &mut State, client: &str, touched: &mut TouchedRecords) {
     let writes: Vec<(u64, u64)> =
         state.writes_of(client).map(|(sequence, outcome)| (sequence, outcome.revision)).collect();

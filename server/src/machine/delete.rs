@@ -1,5 +1,7 @@
-//! Deleting objects: at once, or marked and held by finalizers or by the grace period of a pod whose node's agent
-//! still has to stop it. A namespace takes everything in it along, in the same entry.
+//! Executes the Delete command.
+//!
+//! An object is either removed immediately or marked as terminating. It stays marked while it has finalizers or, for a
+//! pod, while its node's agent still has to stop it. Deleting a namespace deletes its contents in the same entry.
 
 use crate::machine::derive;
 use crate::machine::draft::Draft;
@@ -14,21 +16,21 @@ use fairlead_proto::v1::{Kind, NamespaceStatus, Object, WriteEffect, object};
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 30;
 
-/// Slices that a refusal names.
+/// Maximum number of EndpointSlices that a rejection message lists.
 const NAMED: usize = 3;
 
-/// What holds back the removal of an object that is marked for deletion.
+/// Whether an object that is marked for deletion can be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removable {
-    /// Nothing.
+    /// It can be removed immediately.
     Now,
-    /// Finalizers, or objects in the namespace.
+    /// It has finalizers, or is a namespace that still contains objects.
     Held,
-    /// A pod's agent has to stop it first.
+    /// It is a pod that its agent has to stop first.
     Graceful,
 }
 
-/// Executes a Delete.
+/// Executes a Delete command.
 pub(super) fn delete(draft: &mut Draft<'_>, delete: &Delete) -> Result<Done, Rejection> {
     let key = delete.key.as_ref().map(Key::from_wire).filter(|key| key.kind != Kind::Unspecified);
     let Some(key) = key else {
@@ -55,19 +57,20 @@ pub(super) fn delete(draft: &mut Draft<'_>, delete: &Delete) -> Result<Done, Rej
     }
 }
 
-/// There is nothing; but a slice that is rendered from a record can be seen.
+/// Returns the rejection for a key that is not in the state. Clients can also see EndpointSlices that are rendered from
+/// an Endpoints object; deleting one of those is Forbidden rather than NotFound.
 fn missing(state: &State, key: &Key) -> Rejection {
     let record = manifest::record_of_slice(&key.name).filter(|_| key.kind == Kind::EndpointSlice);
     match record.filter(|record| state.has(&Key::new(Kind::Endpoints, &key.namespace, *record))) {
         Some(record) => outcome::forbidden(
             key,
-            &format!("it is rendered from endpoints {record:?}: change those, or the pods that they are derived from"),
+            &format!("it is rendered from endpoints {record:?}; change that object or the pods that it is derived from"),
         ),
         None => outcome::not_found(key),
     }
 }
 
-/// An object has the uid and the revision that its deletion names; empty and 0 = any.
+/// Checks the UID and revision preconditions of a deletion. An empty UID and revision 0 match any object.
 pub(crate) fn check_expected((uid, revision): (&str, u64), key: &Key, current: &ObjectRef) -> Result<(), Rejection> {
     let metadata = current.metadata();
     if !uid.is_empty() && uid != metadata.uid {
@@ -84,7 +87,8 @@ pub(crate) fn check_expected((uid, revision): (&str, u64), key: &Key, current: &
     Ok(())
 }
 
-/// Nobody wrote it, and it would be there again.
+/// Rejects deleting an Endpoints object that exists only for its Service's EndpointSlices, because it would be
+/// recreated immediately.
 fn check_not_from_slices(draft: &Draft<'_>, current: &ObjectRef) -> Result<(), Rejection> {
     if !current.as_endpoints().is_some_and(|record| record.from_slices) {
         return Ok(());
@@ -92,11 +96,11 @@ fn check_not_from_slices(draft: &Draft<'_>, current: &ObjectRef) -> Result<(), R
     let key = current.key();
     let slices = draft.state.slice_keys_of(&key.namespace, &key.name);
     let names: Vec<String> = slices.map(|slice| slice.name).take(NAMED).collect();
-    let why = format!("endpointslices give them: delete or change those instead ({})", names.join(", "));
+    let why = format!("they are generated from EndpointSlices; delete or change those instead ({})", names.join(", "));
     Err(outcome::forbidden(&key, &why))
 }
 
-/// Removes an object, or marks it and says what it waits for.
+/// Removes an object if possible, and otherwise marks it as terminating.
 fn begin(draft: &mut Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Done {
     let marked = mark(draft, current, grace);
     if removable(draft.state, &marked) == Removable::Now {
@@ -109,7 +113,8 @@ fn begin(draft: &mut Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Done
     Done::object(WriteEffect::Terminating, object)
 }
 
-/// What holds back an object, were it marked for deletion. A pod waits for its agent only if that is alive.
+/// Returns whether an object that is marked for deletion can be removed. A pod waits for its agent only while its node
+/// is live.
 pub(super) fn removable(state: &State, object: &Object) -> Removable {
     let metadata = object.metadata();
     if !metadata.finalizers.is_empty() || (object.as_namespace().is_some() && !state.is_empty_namespace(&metadata.name))
@@ -121,14 +126,15 @@ pub(super) fn removable(state: &State, object: &Object) -> Removable {
     if graceful && bound.is_some_and(|node| state.is_live(node)) { Removable::Graceful } else { Removable::Now }
 }
 
-/// The object marked for deletion. A mark that is there already may be brought forward, never put off.
+/// Returns a copy of the object that is marked for deletion. An existing grace period can be shortened but not
+/// extended.
 fn mark(draft: &Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Object {
     let mut object = (**current).clone();
     let seconds = match current.as_pod() {
         Some(pod) => {
             let own = pod.spec.as_ref().and_then(|spec| spec.termination_grace_period_seconds);
             let asked = grace.or(own).unwrap_or(GRACE_SECONDS);
-            // Kubernetes takes a negative one for the shortest.
+            // Kubernetes treats a negative grace period as one second.
             if asked < 0 { 1 } else { asked }
         }
         None => 0,
@@ -148,10 +154,10 @@ fn mark(draft: &Draft<'_>, current: &ObjectRef, grace: Option<i64>) -> Object {
     object
 }
 
-/// Kinds of a namespace's objects that go after its pods and services.
+/// The kinds that are deleted after Pods and Services when their namespace is deleted.
 const WRITTEN: [Kind; 3] = [Kind::EndpointSlice, Kind::Endpoints, Kind::Event];
 
-/// All objects of the namespace go first, and the namespace with the last of them.
+/// Deletes all objects in a namespace. The namespace itself is removed with the last of them.
 fn delete_namespace(draft: &mut Draft<'_>, current: &ObjectRef) -> Done {
     let name = current.metadata().name.clone();
     let objects: Vec<ObjectRef> = [Kind::Pod, Kind::Service]
@@ -167,7 +173,7 @@ fn delete_namespace(draft: &mut Draft<'_>, current: &ObjectRef) -> Done {
     for object in objects {
         begin(draft, &object, None);
     }
-    // What services leave behind goes with them; the rest was written by hand.
+    // This removes the Endpoints of the deleted Services. What remains to delete was written by clients.
     draft.settle();
     let by_servers =
         |object: &ObjectRef| object.as_endpoints().is_some_and(|record| record.derived || record.from_slices);
@@ -185,7 +191,8 @@ fn delete_namespace(draft: &mut Draft<'_>, current: &ObjectRef) -> Done {
     }
 }
 
-/// One of them has finalizers, and isn't taken along by a service as its endpoints.
+/// Returns true if an object of [`REMAINING_KINDS`] has finalizers. Endpoints that belong to a Service do not count,
+/// because they are removed with it.
 fn has_held_others(draft: &Draft<'_>, namespace: &str) -> bool {
     WRITTEN.into_iter().flat_map(|kind| draft.state.list(kind, namespace)).any(|object| {
         let service = Key::new(Kind::Service, namespace, &object.metadata().name);

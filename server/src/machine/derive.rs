@@ -1,10 +1,13 @@
-//! Which endpoints a Service has. Pure.
+//! Pure functions that derive a Service's endpoints from pods and nodes.
 //!
-//! Law: the Endpoints record of a Service with a selector equals `derive(service, pods, nodes)` after every entry, apart from
-//! what slices give (`slices`). A pod gives at most one endpoint, or on a dual-stack cluster one of each family that the
-//! service has ([`endpoints`]), independent of all other pods, which is what makes a change cheap. The rules are Kubernetes'
-//! endpoint slice controller's; a pod of a node whose pod network overlaps another's is no endpoint at all, and none at an
-//! address that another node's pod has: packets to it might reach the wrong pod.
+//! Invariant: after every entry, the Endpoints of a Service with a selector equal `derive(service, pods, nodes)`, apart
+//! from the endpoints that come from EndpointSlices (see `slices`).
+//!
+//! A pod contributes at most one endpoint or, in a dual-stack cluster, one for each of the Service's families (see
+//! [`endpoints`]). Its endpoints do not depend on other pods, which makes incremental updates cheap.
+//!
+//! The rules are those of the Kubernetes EndpointSlice controller, with one addition: an address is excluded if it is
+//! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.
 
 use crate::machine::conflicts::{CIDR_CONFLICT, address_conflict};
 use crate::machine::ranges::{Stack, family_of};
@@ -15,9 +18,9 @@ use fairlead_proto::v1::{
 };
 use std::net::IpAddr;
 
-/// Label of the records of headless services, as Kubernetes' controllers set it.
+/// The label that Kubernetes' controllers set on the Endpoints of headless Services.
 const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
-/// Label with a node's zone, as in Kubernetes.
+/// The standard Kubernetes label for a node's zone.
 pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
 /// The cluster's settings that endpoints depend on.
@@ -25,7 +28,7 @@ pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 pub struct Rules {
     /// The cluster's address families.
     pub stack: Stack,
-    /// A container port's `hostIP` counts. True from machine version 9 on.
+    /// Whether a container port's `hostIP` is taken into account. True from machine version 9 on.
     pub host_ips: bool,
 }
 
@@ -36,7 +39,7 @@ impl From<Stack> for Rules {
     }
 }
 
-/// The whole record of a service: metadata has name, namespace and labels only.
+/// Derives the complete Endpoints object of a Service. Its metadata has only the name, namespace and labels.
 pub fn derive<'a>(
     service: &Service,
     pods: impl Iterator<Item = &'a Pod>,
@@ -48,7 +51,7 @@ pub fn derive<'a>(
     record(service, pods.flat_map(of_pod).collect(), rules.stack)
 }
 
-/// The record of a service's pods with these endpoints.
+/// Builds a Service's Endpoints object from the endpoints of its pods, sorted by address and pod name.
 pub(super) fn record(service: &Service, mut endpoints: Vec<Endpoint>, stack: Stack) -> Endpoints {
     endpoints.shrink_to_fit();
     endpoints.sort_by(|one, other| (&one.address, &one.pod_name).cmp(&(&other.address, &other.pod_name)));
@@ -62,13 +65,13 @@ pub(super) fn record(service: &Service, mut endpoints: Vec<Endpoint>, stack: Sta
     }
 }
 
-/// True if the servers write this service's endpoints: it has a selector and isn't an ExternalName.
+/// Returns true if the servers derive this Service's endpoints: it has a selector and is not of type ExternalName.
 #[must_use]
 pub fn is_derived(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| !spec.selector.is_empty() && spec.r#type != "ExternalName")
 }
 
-/// True if the service's selector matches a pod of its namespace.
+/// Returns true if the pod is in the Service's namespace and matches its selector.
 #[must_use]
 pub fn selects(service: &Service, pod: &Pod) -> bool {
     let (Some(of), Some(pod)) = (&service.metadata, &pod.metadata) else {
@@ -79,7 +82,7 @@ pub fn selects(service: &Service, pod: &Pod) -> bool {
         && selector.is_some_and(|selector| selector.iter().all(|(label, value)| pod.labels.get(label) == Some(value)))
 }
 
-/// What a pod contributes to a service; `node` is the pod's node if that exists.
+/// Returns the endpoints that a pod contributes to a Service. `node` is the pod's node, if it exists.
 #[must_use]
 pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl Into<Rules>) -> Vec<Endpoint> {
     let rules = rules.into();
@@ -128,7 +131,7 @@ impl Location {
     }
 }
 
-/// The endpoint at one of the pod's addresses.
+/// Returns the pod's endpoint at one of its addresses, or `None` if a pod CIDR conflict excludes it.
 fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location) -> Option<Endpoint> {
     let publish = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
     if !location.at_node && node.is_some_and(is_conflicted) {
@@ -143,7 +146,7 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
         spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
     let ports = service.spec.iter().flat_map(|spec| &spec.ports);
     let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, location)).collect();
-    // Most have one, and a new vector has room for four: of a large cluster's memory, megabytes.
+    // Most endpoints have one port, but a new `Vec` has capacity for four. That wastes megabytes in a large cluster.
     ports.shrink_to_fit();
     Some(Endpoint {
         address: location.address.to_string(),
@@ -162,12 +165,12 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
     })
 }
 
-/// A pod's share of new connections; `None` if it says nothing.
+/// Returns a pod's relative share of new connections, or `None` if it has no valid weight annotation.
 fn weight(metadata: &ObjectMeta) -> Option<u32> {
     annotations::parse_weight(metadata.annotations.get(annotations::WEIGHT)?)
 }
 
-/// Metadata that a derived record takes from its service.
+/// Returns the metadata that a derived Endpoints object inherits from its Service.
 pub(super) fn metadata(service: &Service) -> ObjectMeta {
     let none = ObjectMeta::default();
     let of = service.metadata.as_ref().unwrap_or(&none);
@@ -180,42 +183,44 @@ pub(super) fn metadata(service: &Service) -> ObjectMeta {
     ObjectMeta { name: of.name.clone(), namespace: of.namespace.clone(), labels, ..ObjectMeta::default() }
 }
 
-/// The node that a pod is bound to, whether or not it exists.
+/// Returns the name of the node that a pod is bound to, whether or not that node exists.
 #[must_use]
 pub fn node_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref().map(|spec| spec.node_name.as_str()).filter(|node| !node.is_empty())
 }
 
-/// Where a pod is reached, at most one address a family; nowhere if it has none yet.
+/// Returns a pod's addresses: its first one or, in a dual-stack cluster, its first one of each family. Empty if it has
+/// no address yet.
 #[must_use]
 pub fn pod_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
     let Some(status) = &pod.status else {
         return Vec::new();
     };
-    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|one| &one.ip));
+    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
     let mut addresses: Vec<IpAddr> = Vec::new();
     for address in listed.filter_map(|text| text.parse::<IpAddr>().ok()) {
         let is_more = match stack {
             Stack::Single => addresses.is_empty(),
-            Stack::Dual => addresses.iter().all(|one| one.is_ipv4() != address.is_ipv4()),
+            Stack::Dual => addresses.iter().all(|chosen| chosen.is_ipv4() != address.is_ipv4()),
         };
         addresses.extend(is_more.then_some(address));
     }
     addresses
 }
 
-/// The addresses that no pod of another node may have too: those of a live pod with a network of its own.
+/// Returns the addresses that a pod must not share with a pod on another node. Empty if the pod is unbound, has
+/// finished or uses the host network.
 pub(super) fn claimed_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
     let own_network = !pod.spec.as_ref().is_some_and(|spec| spec.host_network);
     if own_network && node_of(pod).is_some() && !is_finished(pod) { pod_addresses(pod, stack) } else { Vec::new() }
 }
 
-/// The pod has run to its end.
+/// Returns true if the pod's phase is Succeeded or Failed.
 pub fn is_finished(pod: &Pod) -> bool {
     pod.status.as_ref().is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
 }
 
-/// True if the condition is there with status True.
+/// Returns true if the condition is present with status True.
 pub(super) fn has_condition(conditions: &[Condition], name: &str) -> bool {
     conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
 }
@@ -224,35 +229,35 @@ fn pod_conditions(pod: &Pod) -> &[Condition] {
     pod.status.as_ref().map_or(&[], |status| &status.conditions)
 }
 
-/// The node's pod network overlaps another's.
+/// Returns true if the node has the [`CIDR_CONFLICT`] condition.
 pub(super) fn is_conflicted(node: &Node) -> bool {
     node.status.as_ref().is_some_and(|status| has_condition(&status.conditions, CIDR_CONFLICT))
 }
 
-/// The node's agent was not heard of for too long.
+/// Returns true if the node's Ready condition is Unknown, which means that its lease expired.
 fn is_silent(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "Unknown")
 }
 
-/// Its pods are to get nothing new.
+/// Returns true if the node is being drained, so that its pods get no new connections.
 fn is_draining(node: &Node) -> bool {
     node.metadata.as_ref().is_some_and(|metadata| metadata.annotations.contains_key(annotations::DRAIN))
 }
 
 fn has_address(node: &Node, address: IpAddr) -> bool {
     let listed = node.status.iter().flat_map(|status| &status.addresses);
-    listed.filter_map(|one| one.address.parse::<IpAddr>().ok()).any(|one| one == address)
+    listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok()).any(|parsed| parsed == address)
 }
 
-/// `None`: a named port that the pod lacks.
+/// Resolves a Service port for one pod. Returns `None` if the target is a named port that the pod does not have.
 fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<EndpointPort> {
     let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
     let protocol = protocol(&port.protocol);
     let number = match target {
         Some(int_or_string::Value::Str(name)) if !name.is_empty() => {
             containers(pod)
-                .flat_map(|one| &one.ports)
+                .flat_map(|container| &container.ports)
                 .find(|one| one.name == *name && self::protocol(&one.protocol) == protocol)?
                 .container_port
         }
@@ -266,7 +271,7 @@ fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<En
         .filter(|_| location.at_node && !host_network);
     Some(EndpointPort {
         name: port.name.clone(),
-        port: published.map_or(number, |one| one.host_port),
+        port: published.map_or(number, |mapping| mapping.host_port),
         protocol: protocol.to_owned(),
         app_protocol: port.app_protocol.clone(),
     })
@@ -282,7 +287,7 @@ pub(super) fn is_published_at(pod: &Pod, address: IpAddr) -> bool {
     host_ports(pod).any(|port| port.host_ip.parse::<IpAddr>() == Ok(address))
 }
 
-/// Containers whose ports count: also init containers that keep running beside the others.
+/// Returns the containers whose ports can be targets: regular containers and sidecars (restartable init containers).
 fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
     let spec = pod.spec.iter();
     let sidecars = spec.clone().flat_map(|spec| &spec.init_containers).filter(|one| one.restart_policy == "Always");
@@ -293,7 +298,7 @@ fn protocol(written: &str) -> &str {
     if written.is_empty() { "TCP" } else { written }
 }
 
-/// True if two states of a node make no difference to any endpoint.
+/// Returns true if two versions of a node produce the same endpoints.
 pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>) -> bool {
     let facts = |node: &Node| {
         let zone = node.metadata.as_ref().and_then(|metadata| metadata.labels.get(ZONE_LABEL).cloned());

@@ -1,8 +1,10 @@
-//! One entry's changes in the making: every write takes its revision here, and what follows from it (conflicts of
-//! networks, endpoints, an emptied namespace) is settled before the entry ends.
+//! A [`Transaction`] collects the changes of one log entry.
 //!
-//! INVARIANT: a write and its effects are one entry. Effects come after their causes, endpoints in key order, and an
-//! object that doesn't differ isn't written.
+//! Every write gets its revision here. Before the entry ends, the transaction reconciles the state that depends on the
+//! writes: network conflicts, endpoints and terminating namespaces that became empty.
+//!
+//! Invariant: a write and its effects belong to the same entry. Effects follow their causes, Endpoints are written in
+//! key order, and an unchanged object is not written.
 
 use crate::machine::{Applied, Change, State, TouchedRecords};
 use crate::machine::{access, conflicts};
@@ -15,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The last second that RFC 3339 can write: 9999-12-30T22:00:00Z, jiff's bound.
+/// The latest timestamp that jiff supports, 9999-12-30T22:00:00Z, in seconds since the Unix epoch.
 const LAST_SECOND: i64 = 253_402_207_200;
 
-/// A state being changed by one entry.
+/// The changes that one log entry is making to a [`State`].
 pub(super) struct Draft<'a> {
     pub state: &'a mut State,
     changes: Vec<Change>,
@@ -27,54 +29,58 @@ pub(super) struct Draft<'a> {
     stale: Stale,
 }
 
-/// What must be settled before the entry ends.
+/// What must be reconciled before the entry ends.
 #[derive(Default)]
 struct Stale {
-    /// Services by namespace and name, and what of their endpoints may differ.
+    /// Services whose endpoints may have changed, by namespace and name.
     services: BTreeMap<(String, String), Scope>,
+    /// Pod addresses whose conflict conditions may have changed.
     addresses: BTreeSet<IpAddr>,
+    /// Whether the pod CIDRs of any node changed.
     networks: bool,
+    /// Namespaces from which an object was removed.
     namespaces: BTreeSet<String>,
 }
 
-/// How much of a service's endpoints may differ.
+/// Which of a Service's endpoints must be recomputed.
 enum Scope {
     Whole,
-    /// Only those of these pods, and what slices give.
+    /// Only the endpoints of these pods, and those from EndpointSlices.
     Pods(BTreeSet<String>),
 }
 
 impl<'a> Draft<'a> {
-    /// Begins an entry.
+    /// Starts a transaction for one entry.
     pub(super) fn new(state: &'a mut State) -> Self {
         Self { state, changes: Vec::new(), leases: BTreeSet::new(), access: BTreeSet::new(), stale: Stale::default() }
     }
 
-    /// Nothing was written yet.
+    /// Returns true if nothing has been written yet.
     pub(super) fn is_untouched(&self) -> bool {
         self.changes.is_empty() && self.leases.is_empty() && self.access.is_empty()
     }
 
-    /// The changes, which somebody asked for, and the records written beside the objects; the outcome is the caller's.
+    /// Returns the changes, attributed to `by`, and the touched non-object records. The caller sets the outcome.
     pub(super) fn finish(self, by: &Arc<str>) -> Applied {
         let touched = TouchedRecords { leases: self.leases, access: self.access, ..TouchedRecords::default() };
         let changes = self.changes.into_iter().map(|change| Arc::new(Change { by: by.clone(), ..change })).collect();
         Applied { changes, touched, ..Applied::default() }
     }
 
-    /// Time of the entry as Kubernetes writes it.
+    /// Returns the entry's timestamp in RFC 3339 format.
     pub(super) fn now(&self) -> String {
         self.after_seconds(0)
     }
 
-    /// Time of the entry plus some seconds.
+    /// Returns the entry's timestamp plus `seconds`, in RFC 3339 format.
     pub(super) fn after_seconds(&self, seconds: i64) -> String {
         let now = i64::try_from(self.state.at_ms() / 1000).unwrap_or(LAST_SECOND);
         let second = now.saturating_add(seconds.max(0)).min(LAST_SECOND);
         jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
     }
 
-    /// Creates or replaces an object; `None` if it doesn't differ from what is there. The revision is set here.
+    /// Creates or replaces an object, updating its conflict conditions and assigning its revision. Returns `None` if it
+    /// equals the stored object.
     pub(super) fn write(&mut self, mut object: Object) -> Option<ObjectRef> {
         match &mut object.kind {
             Some(object::Kind::Pod(pod)) => conflicts::mark_pod(self.state, pod, &self.now()),
@@ -91,7 +97,7 @@ impl<'a> Draft<'a> {
         self.store(object)
     }
 
-    /// Writes an object as it is, conflict conditions included.
+    /// Like [`Self::write`], but does not update the object's conflict conditions.
     fn store(&mut self, mut object: Object) -> Option<ObjectRef> {
         let key = object.key();
         let old = self.state.get(&key);
@@ -108,7 +114,7 @@ impl<'a> Draft<'a> {
         Some(new)
     }
 
-    /// Removes an object; returns its last state, at the revision of the removal.
+    /// Removes an object and returns its last state, with the revision of the removal.
     pub(super) fn remove(&mut self, key: &Key) -> Option<ObjectRef> {
         let old = self.state.get(key)?;
         let revision = self.state.next_revision();
@@ -139,13 +145,13 @@ impl<'a> Draft<'a> {
         self.state.put_lease(lease);
     }
 
-    /// Writes an access record, or removes it.
+    /// Writes an access record, or removes it if `record` is `None`.
     pub(super) fn put_access(&mut self, key: &str, record: Option<AccessRecord>) {
         self.access.insert(key.to_owned());
         self.state.put_access(key, record);
     }
 
-    /// Brings everything that follows from the writes up to date. May be called more than once.
+    /// Updates all state that depends on the writes so far. May be called more than once.
     pub(super) fn settle(&mut self) {
         if std::mem::take(&mut self.stale.networks) {
             while let Some(node) = conflicts::solved_node(self.state, &self.now()) {
@@ -171,6 +177,7 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Appends a change and marks the state that depends on it as dirty.
     fn record(&mut self, change: Change) {
         let old = change.old.as_deref();
         let new = change.new.as_deref();
@@ -181,7 +188,7 @@ impl<'a> Draft<'a> {
                 self.mark_node(&change.key.name, (old.and_then(Object::as_node), new.and_then(Object::as_node)))
             }
             Kind::EndpointSlice => self.mark_slice(&change.key, [old, new].map(|it| it.and_then(Object::as_slice))),
-            // What slices give stays when what was written by hand goes.
+            // Endpoints from EndpointSlices must survive the deletion of a manually written Endpoints object.
             Kind::Endpoints if new.is_none() && self.has_slices(&change.key) => {
                 self.mark_endpoints(&change.key.namespace, &change.key.name);
             }
@@ -208,7 +215,8 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Marks the endpoints that change when [`derive::Rules::host_ips`] comes into force. Reads every pod, once per cluster.
+    /// Marks the endpoints that change when [`derive::Rules::host_ips`] takes effect. This scans all pods, but only
+    /// once in a cluster's lifetime.
     pub(super) fn mark_pods_at_host_ips(&mut self) {
         let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
         let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
@@ -229,13 +237,14 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// What slices give to a service may differ.
+    /// Marks a Service's Endpoints as dirty and returns the scope, which the caller may widen. The initial scope covers
+    /// only the endpoints from EndpointSlices.
     fn mark_endpoints(&mut self, namespace: &str, service: &str) -> &mut Scope {
         let scope = self.stale.services.entry((namespace.to_owned(), service.to_owned()));
         scope.or_insert_with(|| Scope::Pods(BTreeSet::new()))
     }
 
-    /// Pods give the same endpoints to a service whose spec is the same: only then are they not all looked at.
+    /// Marks a changed Service as dirty. All its pods are rescanned unless its spec is unchanged.
     fn mark_service(&mut self, key: &Key, [old, new]: [Option<&Service>; 2]) {
         if let (Some(old), Some(new)) = (old, new)
             && old.spec == new.spec
@@ -248,21 +257,22 @@ impl<'a> Draft<'a> {
 
     fn mark_slice(&mut self, key: &Key, states: [Option<&EndpointSlice>; 2]) {
         for service in states.into_iter().flatten().filter_map(slices::service_of) {
-            // A record without its service is somebody's, and none of the slices'.
+            // EndpointSlices do not contribute to an Endpoints object that has no Service.
             if self.state.has(&Key::new(Kind::Service, &key.namespace, service)) {
                 self.mark_endpoints(&key.namespace, service);
             }
         }
     }
 
-    /// The service called so is there, and has slices.
+    /// Returns true if the Service with the namespace and name of `key` exists and has EndpointSlices.
     fn has_slices(&self, key: &Key) -> bool {
         self.state.slice_count() > 0
             && self.state.has(&Key::new(Kind::Service, &key.namespace, &key.name))
             && self.state.slice_keys_of(&key.namespace, &key.name).next().is_some()
     }
 
-    /// What slices give to the record of this key: nothing without its service.
+    /// Returns the endpoints that EndpointSlices contribute to the Endpoints object `key`. Empty if its Service does
+    /// not exist.
     fn given(&self, key: &Key) -> Vec<Endpoint> {
         if !self.has_slices(key) {
             return Vec::new();
@@ -271,12 +281,14 @@ impl<'a> Draft<'a> {
         slices.filter_map(|object| object.as_slice().map(slices::endpoints)).flatten().collect()
     }
 
-    /// The record that a client means who writes one by hand.
+    /// Merges an Endpoints object that a client wrote with the endpoints from EndpointSlices. See
+    /// [`slices::merge_manual_write`].
     pub(super) fn written_by_hand(&self, record: Endpoints, (key, old): (&Key, Option<&Endpoints>)) -> Endpoints {
         slices::written(record, old, self.given(key))
     }
 
-    /// What endpoints read of a node: that it exists, its zone and addresses, and whether its network is in conflict.
+    /// Marks what depends on a changed node as dirty: pod CIDR conflicts and, if the change affects endpoints, the
+    /// Services of its pods.
     fn mark_node(&mut self, name: &str, (old, new): (Option<&Node>, Option<&Node>)) {
         self.stale.networks |= conflicts::networks_differ(old, new);
         if derive::same_for_endpoints(old, new) {
@@ -303,7 +315,7 @@ impl<'a> Draft<'a> {
         let record = match (derive::is_derived(service), scope, old) {
             (true, Scope::Pods(pods), Some(old)) if old.derived => Some(self.derive_pods(service, old, pods)),
             (true, ..) => Some(self.derive_whole(service)),
-            // The record of a service that lost its selector stays, and belongs to the user from now on.
+            // When a Service loses its selector, its Endpoints object remains and is managed by the user from then on.
             (false, _, Some(old)) if !old.from_slices => {
                 Some(Endpoints { derived: false, ip_families: Vec::new(), ..old.clone() })
             }
@@ -329,7 +341,8 @@ impl<'a> Draft<'a> {
         derive::derive(service, pods, |name| self.state.node(name), self.state.rules())
     }
 
-    /// The record with only some pods' endpoints made anew: as each depends on its pod alone, it equals a whole one.
+    /// Recomputes only the endpoints of `pods`. The result equals a full derivation because no endpoint depends on
+    /// other pods.
     fn derive_pods(&self, service: &Service, old: &Endpoints, pods: &BTreeSet<String>) -> Endpoints {
         let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
         let stack = self.state.stack();
@@ -343,7 +356,7 @@ impl<'a> Draft<'a> {
         derive::record(service, kept.chain(pods.iter().flat_map(anew)).collect(), stack)
     }
 
-    /// A record of the servers' with the metadata that servers set: kept, or made for a new one.
+    /// Sets the UID and creation timestamp of a generated Endpoints object, preserving those of `old` if it exists.
     fn with_metadata(&self, mut record: Endpoints, service: &Service, old: Option<&Endpoints>) -> Endpoints {
         let old = old.and_then(|old| old.metadata.as_ref());
         let derived = record.metadata.get_or_insert_default();
@@ -357,10 +370,10 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// A uid for a record that servers made: nobody proposed it, so it is a function of its service's.
+/// Returns the UID of a generated Endpoints object. No entry supplies one, so it is derived from the Service's UID.
 fn derived_uid(owner: &str) -> String {
     let hash = Sha256::new().chain_update("endpoints of ").chain_update(owner).finalize();
     let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
-    // A version 8 (free form) UUID of RFC 9562.
+    // Format as an RFC 9562 version 8 (custom) UUID.
     format!("{}-{}-8{}-a{}-{}", &hex[0..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
 }

@@ -1,4 +1,5 @@
-//! Address families of a Service, as Kubernetes' API server infers them (pkg/registry/core/service/storage/alloc.go).
+//! Infers the address families of a Service as the Kubernetes API server does
+//! (pkg/registry/core/service/storage/alloc.go).
 
 use crate::machine::State;
 use crate::machine::ranges::{Ranges, Stack, family_of};
@@ -10,11 +11,11 @@ use std::net::IpAddr;
 const POLICY: &str = "spec.ipFamilyPolicy";
 const SINGLE_STACK: &str = "SingleStack";
 
-/// Fills in `ipFamilyPolicy` and `ipFamilies`; `old` is the spec as it is. A headless service needs no address, so
-/// that it may name any family.
+/// Fills in `ipFamilyPolicy` and `ipFamilies`. `old` is the stored spec, if any. A headless Service needs no address,
+/// so it may name any family.
 ///
 /// # Errors
-/// Everything asked for that the cluster hasn't got.
+/// Returns every requested value that contradicts the policy or that the cluster does not support.
 pub(super) fn fill(state: &State, spec: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), Vec<Invalid>> {
     let ranges = state.addresses();
     let headless = is_headless(spec);
@@ -33,7 +34,7 @@ pub(super) fn fill(state: &State, spec: &mut ServiceSpec, old: Option<&ServiceSp
     if !problems.is_empty() {
         return Err(problems);
     }
-    // Addresses that were asked for say which families are meant.
+    // Requested ClusterIPs imply their families.
     let unnamed = spec.cluster_ips.iter().skip(spec.ip_families.len());
     for family in unnamed.filter_map(|address| address.parse().ok()).map(family_of) {
         if !spec.ip_families.iter().any(|named| named == family) {
@@ -53,8 +54,8 @@ pub(super) fn fill(state: &State, spec: &mut ServiceSpec, old: Option<&ServiceSp
     Ok(())
 }
 
-/// An update that only sets the policy to SingleStack gives back the second address and family that the service has, though
-/// whoever read it and writes it back sends both.
+/// Drops the second ClusterIP and family if an update sets the policy to SingleStack and leaves them unchanged. A
+/// client that does a read-modify-write sends both back.
 pub(super) fn downgrade(spec: &mut ServiceSpec, old: &ServiceSpec) {
     if spec.ip_family_policy.as_deref() != Some(SINGLE_STACK) {
         return;
@@ -67,7 +68,7 @@ pub(super) fn downgrade(spec: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-/// One stack, and two of something.
+/// Reports a SingleStack policy that is combined with multiple ClusterIPs or families.
 fn contradictions(spec: &ServiceSpec, policy: &str) -> Vec<Invalid> {
     let counts = [(spec.cluster_ips.len(), "cluster IPs"), (spec.ip_families.len(), "IP families")];
     let twice = counts.into_iter().filter(|(count, _)| policy == SINGLE_STACK && *count > 1);
@@ -79,7 +80,8 @@ fn contradictions(spec: &ServiceSpec, policy: &str) -> Vec<Invalid> {
         .collect()
 }
 
-/// Addresses of a family that the cluster hasn't got and no `ipFamilies` entry contradicts: validation tells of those.
+/// Reports ClusterIPs of a family that the cluster does not have. Those that contradict their `ipFamilies` entry are
+/// skipped because validation reports them.
 fn foreign_addresses(spec: &ServiceSpec, ranges: &Ranges) -> Vec<Invalid> {
     let mut problems = Vec::new();
     for (index, address) in spec.cluster_ips.iter().enumerate() {
@@ -99,6 +101,7 @@ fn foreign_addresses(spec: &ServiceSpec, ranges: &Ranges) -> Vec<Invalid> {
     problems
 }
 
+/// Reports a policy or family that the cluster is not configured for.
 fn unavailable(spec: &ServiceSpec, policy: &str, ranges: &Ranges) -> Vec<Invalid> {
     let mut problems = Vec::new();
     if policy == "RequireDualStack" && ranges.stack() == Stack::Single {

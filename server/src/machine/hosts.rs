@@ -66,8 +66,8 @@ fn with_report(node: &Node, mut report: HostReport, now: &str) -> Node {
     let end = status.addresses.iter().rposition(|one| one.r#type == INTERNAL_IP).map_or(0, |last| last + 1);
     status.addresses.splice(end..end, report.addresses.iter().map(|address| internal_ip(address)));
 
-    let lists = |report: &HostReport, name: &str| report.conditions.iter().any(|one| one.r#type == name);
-    status.conditions.retain(|one| lists(&report, &one.r#type) || !lists(&old, &one.r#type));
+    let lists = |report: &HostReport, name: &str| report.conditions.iter().any(|condition| condition.r#type == name);
+    status.conditions.retain(|existing| lists(&report, &existing.r#type) || !lists(&old, &existing.r#type));
     for condition in &report.conditions {
         set_condition(&mut status.conditions, node_condition(condition, now));
     }

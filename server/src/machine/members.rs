@@ -1,5 +1,5 @@
-//! The servers of the cluster, as the state knows them: names, addresses, and ids that are never given twice. Who votes is
-//! Raft's to say.
+//! Commands on the member records: names, addresses, and IDs, which are never reused. Raft, not this module, determines
+//! which members vote.
 
 use crate::machine::draft::Draft;
 use crate::machine::{Done, State, outcome};
@@ -9,27 +9,27 @@ use fairlead_proto::internal::v1::{
 use fairlead_proto::model::{Invalid, host};
 use fairlead_proto::v1::WriteEffect;
 
-/// An id for a member of this name that nobody has or had: `first` if it is free, else the first free one that `again`
-/// makes of a number.
+/// Returns a member ID that is neither in use nor retired: `preferred` if it is free, and otherwise the first free one
+/// of `fallback(1)`, `fallback(2)`, and so on.
 #[must_use]
 pub fn free_id(state: &State, first: u64, again: impl Fn(u32) -> u64) -> u64 {
     let is_free = |id: &u64| !state.is_retired(*id) && state.members().all(|member| member.id != *id);
     std::iter::once(first).chain((1..).map(again)).find(is_free).unwrap_or(first)
 }
 
-/// A member tells its addresses, or joins.
+/// Adds a joining member, or updates the addresses of an existing one.
 pub(super) fn set(draft: &mut Draft<'_>, set: &SetMember) -> Result<Done, Rejection> {
     let member = set.member.as_ref().ok_or_else(|| outcome::invalid_command(&[Invalid::required("member", "")]))?;
     if draft.state.is_retired(member.id) {
-        return Err(refused(Code::Forbidden, format!("member {} was removed and can't come back", member.name)));
+        return Err(refused(Code::Forbidden, format!("member {} was removed from the cluster and cannot rejoin with the same ID", member.name)));
     }
     if set.join {
         let taken = |other: &Member| other.id == member.id || other.name == member.name;
         if draft.state.members().any(|other| taken(other) && identity(other) != identity(member)) {
-            return Err(refused(Code::AlreadyExists, format!("a member is called {} already", member.name)));
+            return Err(refused(Code::AlreadyExists, format!("a member with the name or ID of {} already exists", member.name)));
         }
     }
-    // Whether it may lead is not its own to tell.
+    // Preserve the fields that other commands set. In particular, a member cannot undrain itself.
     let drained = draft.state.members().any(|known| known.id == member.id && known.drained);
     let overlaps = draft.state.member(member.id).map(|known| known.overlaps.clone()).unwrap_or_default();
     Ok(Done::configured(draft.state.set_member(Member { drained, overlaps, ..member.clone() })))
@@ -44,24 +44,24 @@ pub fn identity(member: &Member) -> Member {
 /// Replaces the networks of a member's host that overlap a Service range.
 pub(super) fn set_overlaps(draft: &mut Draft<'_>, set: &SetMemberOverlaps) -> Result<Done, Rejection> {
     let Some(member) = draft.state.member(set.id).cloned() else {
-        return Err(refused(Code::NotFound, format!("there is no member {}", set.id)));
+        return Err(refused(Code::NotFound, format!("member {} not found", set.id)));
     };
     let overlaps = host::normalize_overlaps(&set.overlaps);
     Ok(Done::configured(draft.state.set_member(Member { overlaps, ..member })))
 }
 
-/// A member is not to lead, or may again.
+/// Sets whether a member is drained, which keeps it from being the leader.
 pub(super) fn set_drained(draft: &mut Draft<'_>, set: &SetDrained) -> Result<Done, Rejection> {
     let Some(member) = draft.state.members().find(|member| member.id == set.id).cloned() else {
-        return Err(refused(Code::NotFound, format!("there is no member {}", set.id)));
+        return Err(refused(Code::NotFound, format!("member {} not found", set.id)));
     };
     Ok(Done::configured(draft.state.set_member(Member { drained: set.drained, ..member })))
 }
 
-/// A member left.
+/// Removes a member and retires its ID.
 pub(super) fn remove(draft: &mut Draft<'_>, remove: &RemoveMember) -> Result<Done, Rejection> {
     if !draft.state.remove_member(remove.id) && !draft.state.is_retired(remove.id) {
-        return Err(refused(Code::NotFound, format!("there is no member {}", remove.id)));
+        return Err(refused(Code::NotFound, format!("member {} not found", remove.id)));
     }
     Ok(Done::effect(WriteEffect::Deleted))
 }
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_given_once_and_a_name_to_one_at_a_time() {
+    fn rejects_reused_id_and_duplicate_name() {
         let mut world = World::new();
         let mut run = |kind: Kind| world.run(kind).outcome.rejection.map(|rejection| rejection.code());
         let join = |member: Member| Kind::SetMember(SetMember { member: Some(member), join: true });

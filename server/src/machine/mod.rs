@@ -1,12 +1,14 @@
-//! The replicated state machine: the cluster as a value, and the one pure function that changes it.
+//! The replicated state machine: the cluster [`State`] and [`apply`], the pure function that changes it.
 //!
-//! Laws, checked after every command of random histories (`tests`):
-//! - `apply` is total and deterministic: no clock, no randomness, no IO, no unordered map; it can reject, not fail. Two
-//!   servers that applied the same entries have the same digest.
-//! - Revisions are dense: an entry that changes k objects takes k consecutive ones, the cause before its effects.
-//! - What services hold is what the pools lack: every ClusterIP and NodePort in use has one owner, and no other is taken.
-//! - The Endpoints of every Service with a selector equal [`derive::derive`] of its pods and nodes; those of every Service end with
-//!   what its slices give ([`slices`]).
+//! Invariants, which the tests check against randomly generated command sequences:
+//! - [`apply`] is total and deterministic. It uses no clock, randomness, IO or unordered map, and it can reject an
+//!   entry but cannot fail. Two servers that applied the same entries have the same digest.
+//! - Revisions have no gaps. An entry that changes k objects takes k consecutive revisions, with each cause before its
+//!   effects.
+//! - The pools match the Services. Every ClusterIP and NodePort in use has exactly one owner, and no others are
+//!   allocated.
+//! - The Endpoints of a Service with a selector equal [`derive::derive`] of its pods and nodes. The Endpoints of every
+//!   Service end with the endpoints from its EndpointSlices (see [`slices`]).
 //! - `from_records(records(s)) == s`, with the same digest.
 
 pub mod access;
@@ -57,39 +59,39 @@ use prost::Message as _;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Namespaces that every cluster has and that can't be deleted.
+/// Namespaces that every cluster has and that cannot be deleted.
 pub const STANDING_NAMESPACES: [&str; 2] = ["default", "kube-system"];
 
-/// The effect of an entry on one object. Its revision is the object's own.
+/// One change that a log entry made to one object. Each change has its own revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
-    /// Revision of the cluster after this change.
+    /// The cluster revision after this change.
     pub revision: u64,
-    /// Time of the entry, milliseconds since the epoch.
+    /// The entry's timestamp, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// The object.
+    /// The key of the changed object.
     pub key: Key,
-    /// Before; `None` = it was created.
+    /// The object before the change, or `None` if it was created.
     pub old: Option<ObjectRef>,
-    /// After; `None` = it was deleted.
+    /// The object after the change, or `None` if it was deleted.
     pub new: Option<ObjectRef>,
-    /// Who asked for it; empty = the servers themselves.
+    /// The identity that requested the change. Empty if the servers made it themselves.
     pub by: Arc<str>,
-    /// The object's encodings.
+    /// The encoded forms of `old` and `new`.
     pub encoded: Encoded,
 }
 
-/// Tags of what a [`StateRecord`] may be.
+/// Protobuf field tags of the [`StateRecord`] variants.
 const META_RECORD: u32 = 1;
 const OBJECT_RECORD: u32 = 2;
 const EVENT_RECORD: u32 = 3;
-/// Tags of a [`StoredEvent`]'s objects, and of what follows them.
+/// Protobuf field tags of `old`, `new` and `by` in [`StoredEvent`].
 const OLD: u32 = 3;
 const NEW: u32 = 4;
 const BY: u32 = 5;
 
 impl Change {
-    /// As stored and sent.
+    /// Converts the change to a complete [`StoredEvent`], as used in snapshots.
     #[must_use]
     pub fn to_stored(&self) -> StoredEvent {
         StoredEvent {
@@ -102,7 +104,10 @@ impl Change {
         }
     }
 
-    /// As a member's own store has it: every member encodes and writes it at every change, so without what stands elsewhere.
+    /// Encodes the change as a [`StoredEvent`] for the member's local storage.
+    ///
+    /// Every member writes every change, so an update omits the new object to save work. It can be recovered from the
+    /// object's next event or from the current state.
     #[must_use]
     pub fn encode_stored(&self) -> Vec<u8> {
         let Encoded { old, new } = &self.encoded;
@@ -114,11 +119,11 @@ impl Change {
     }
 }
 
-/// A [`StoredEvent`], encoded, of what else it says, its author, and its object's encodings before and after.
+/// Encodes a [`StoredEvent`] from its scalar fields, its author and the already encoded old and new objects.
 pub(crate) fn encode_event(head: &StoredEvent, by: &str, (old, new): (&Option<Packed>, &Option<Packed>)) -> Vec<u8> {
     let length = |packed: &Option<Packed>| packed.as_ref().map_or(0, |packed| packed.bytes().len());
     let mut bytes = Vec::with_capacity(length(old) + length(new) + by.len() + 40);
-    // A vector grows: this can't fail.
+    // Encoding into a `Vec` cannot fail.
     let _ = head.encode(&mut bytes);
     for (tag, object) in [(OLD, old), (NEW, new)] {
         if let Some(object) = object {
@@ -136,44 +141,49 @@ fn put_message(tag: u32, message: &[u8], to: &mut Vec<u8>) {
     to.extend_from_slice(message);
 }
 
-/// A changed object as it is encoded, before and after. Made once, for the digest, the stores, the window and watchers.
+/// The encoded old and new object of a [`Change`].
+///
+/// Each is encoded once and shared by the digest, storage, the history and watchers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Encoded {
-    /// Before; `None` = it was created.
+    /// The object before the change, or `None` if it was created.
     pub old: Option<Packed>,
-    /// After; `None` = it was deleted.
+    /// The object after the change, or `None` if it was deleted.
     pub new: Option<Packed>,
 }
 
-/// Records beside the objects that an entry wrote or removed; look each up in the state: absent = removed. The meta
-/// record (`Snapshot::meta`) is changed by every entry.
+/// Keys of the non-object records that an entry wrote or removed.
+///
+/// Look each key up in the state; a missing record was removed. The meta record ([`Snapshot::meta`]) is not listed
+/// because every entry changes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TouchedRecords {
-    /// Nodes whose lease changed: `State::lease`.
+    /// Nodes whose lease changed. See [`State::lease`].
     pub leases: BTreeSet<String>,
-    /// Clients whose session's header changed: `State::session`.
+    /// Clients whose session header changed. See [`State::session`].
     pub sessions: BTreeSet<String>,
-    /// Remembered outcomes, by client and sequence: `State::session_write`.
+    /// Cached outcomes that changed, by client and sequence number. See [`State::session_write`].
     pub session_writes: BTreeSet<(String, u64)>,
-    /// Keys of access records: `State::access`.
+    /// Keys of the access records that changed. See [`State::access`].
     pub access: BTreeSet<String>,
 }
 
-/// What an entry did.
+/// The result of applying one log entry.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Applied {
-    /// Answer to the proposer, but for the object.
+    /// The response for the proposer, without the object. See [`Self::full_outcome`].
     pub outcome: Outcome,
-    /// The object that it asked about. Few members answer, so the others need no copy.
+    /// The object that the command addressed. It is separate from `outcome` so that members that send no response do
+    /// not have to copy it.
     pub object: Option<ObjectRef>,
-    /// Changed objects, in the order of their revisions.
+    /// The object changes, in revision order.
     pub changes: Vec<Arc<Change>>,
-    /// Changed records that are no objects.
+    /// The non-object records that changed.
     pub touched: TouchedRecords,
 }
 
 impl Applied {
-    /// The whole answer to the proposer.
+    /// Returns the response for the proposer, including the encoded object.
     #[must_use]
     pub fn answer(&self) -> Outcome {
         let Some(object) = &self.object else { return self.outcome.clone() };
@@ -184,17 +194,19 @@ impl Applied {
     }
 }
 
-/// One published state with its window of events. Immutable, shared as `Arc<Snapshot>`; a clone costs O(1).
+/// A [`State`] together with its [`History`].
+///
+/// Published snapshots are immutable and shared as `Arc<Snapshot>`. Cloning is O(1).
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
-    /// The cluster.
+    /// The cluster state.
     pub state: State,
-    /// Its recent changes, up to `state.revision()`.
+    /// The recent changes, up to `state.revision()`.
     pub history: History,
 }
 
 impl Snapshot {
-    /// Applies an entry to the state and adds its changes to the window.
+    /// Applies an entry to the state and appends its changes to the history.
     pub fn apply(&mut self, entry: Entry) -> Applied {
         let applied = apply(&mut self.state, entry);
         for change in &applied.changes {
@@ -203,13 +215,13 @@ impl Snapshot {
         applied
     }
 
-    /// The meta record with the window's compaction point.
+    /// Returns the meta record, including the history's compaction revision.
     #[must_use]
     pub fn meta(&self) -> StateMeta {
         StateMeta { compacted: self.history.compacted(), ..self.state.meta() }
     }
 
-    /// All of it, as a Raft snapshot holds it: the meta record first, then the state, then the events.
+    /// Returns all records in the order of a Raft snapshot: the meta record, the rest of the state, then the events.
     pub fn records(&self) -> impl Iterator<Item = StateRecord> + '_ {
         let meta = StateRecord { kind: Some(state_record::Kind::Meta(self.meta())) };
         let state = self.state.records().skip(1);
@@ -217,7 +229,7 @@ impl Snapshot {
         std::iter::once(meta).chain(state).chain(events)
     }
 
-    /// [`Self::records`], each encoded: what is kept so isn't decoded for it.
+    /// Like [`Self::records`], but returns each record encoded. Objects that are stored encoded are not decoded.
     pub fn encoded_records(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let record = |tag, message: &[u8]| {
             let mut bytes = Vec::with_capacity(message.len() + 8);
@@ -231,11 +243,13 @@ impl Snapshot {
         std::iter::once(meta).chain(objects).chain(others).chain(events)
     }
 
-    /// From its records: the events among them in the order of their revisions, the others in any. To begin with the meta
-    /// record and end with the events takes the least memory.
+    /// Restores a snapshot from its records.
+    ///
+    /// Events must be in revision order; other records may be in any order. Memory use is lowest if the meta record
+    /// comes first and the events last.
     ///
     /// # Errors
-    /// [`DecodeError`] if they are not a whole, consistent snapshot.
+    /// Returns [`DecodeError`] if the records do not form a complete, consistent snapshot.
     pub fn from_records(records: impl IntoIterator<Item = StateRecord>) -> Result<Self, DecodeError> {
         let mut records = records.into_iter().map(|record| record.kind.ok_or(DecodeError::UnknownRecord));
         let mut early = Vec::new();
@@ -252,8 +266,10 @@ impl Snapshot {
     }
 }
 
-/// Executes one log entry. Never fails: what can't be done is a rejection in the outcome, and then nothing but the
-/// entry count, the clock and the dedupe session has changed.
+/// Applies one log entry to `state`.
+///
+/// This never fails. A command that cannot be executed yields an outcome with a rejection, and changes only the entry
+/// count and the clock.
 pub fn apply(state: &mut State, entry: Entry) -> Applied {
     let Entry { at_ms, request_id, by, command, .. } = entry;
     state.count_entry(at_ms);
@@ -261,7 +277,8 @@ pub fn apply(state: &mut State, entry: Entry) -> Applied {
         return Applied { outcome, object, ..Applied::default() };
     }
     let command = command.and_then(|command| command.kind);
-    // A clone costs nothing, but what is changed while there is one is copied first. Puts reject before they write.
+    // Keep a copy for rollback. Cloning is cheap, but makes later writes copy the tree nodes that they change. A Put
+    // needs no copy because it is rejected before it writes anything.
     let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
     let used_host_ips = state.rules().host_ips;
     let mut draft = Draft::new(state);
@@ -286,7 +303,7 @@ pub fn apply(state: &mut State, entry: Entry) -> Applied {
     applied
 }
 
-/// What a command did, before the outcome is made of it.
+/// The result of a successful command, from which the [`Outcome`] is built.
 #[derive(Clone, Debug, Default)]
 struct Done {
     effect: WriteEffect,
@@ -303,7 +320,7 @@ impl Done {
         Self { effect, key: Some(object.key()), object: Some(object) }
     }
 
-    /// CONFIGURED if something changed.
+    /// Returns the effect `Configured` if `changed` is true, and `Unchanged` otherwise.
     fn configured(changed: bool) -> Self {
         Self::effect(if changed { WriteEffect::Configured } else { WriteEffect::Unchanged })
     }
@@ -318,12 +335,13 @@ fn execute(draft: &mut Draft<'_>, command: Option<command::Kind>) -> Result<Done
     let (in_force, needed) = (draft.state.machine_version(), command.as_ref().map_or(1, version::needed));
     if needed > in_force {
         let why = format!(
-            "this needs machine version {needed}, and the cluster executes version {in_force}: it rises by itself once every member runs the newer fairlead"
+            "this request requires machine version {needed}, but the cluster is at version {in_force}; \
+                 upgrade fairlead on every member, and the version is raised automatically"
         );
         return Err(outcome::unsupported(&why));
     }
     let Some(command) = command else {
-        return Err(outcome::unsupported("the command is empty or of a newer version"));
+        return Err(outcome::unsupported("the command is empty or requires a newer version of fairlead"));
     };
     match command {
         command::Kind::Put(put) => put::put(draft, put),
@@ -344,7 +362,7 @@ fn execute(draft: &mut Draft<'_>, command: Option<command::Kind>) -> Result<Done
     }
 }
 
-/// First wins: a cluster's identity and ranges never change.
+/// Initializes the cluster. Only the first successful call has an effect: the cluster ID and ranges never change.
 fn init_cluster(draft: &mut Draft<'_>, init: &InitCluster) -> Result<Done, Rejection> {
     if !draft.state.settings().cluster_id.is_empty() {
         return Ok(Done::effect(WriteEffect::Unchanged));

@@ -1,8 +1,10 @@
-//! What agents say of their nodes and pods, and what their silence means.
+//! Commands for node leases and pod reports: NodeUp, ExpireNode and ReportPods.
 //!
-//! A lease's epoch is the position of the entry that (re)opened it, so that no two openings share one, not even after
-//! the node was deleted between. A report of a node without a live lease is refused: it may have been overtaken by
-//! the fact that the node is silent, and would bring back endpoints that nobody would take out again.
+//! A lease's epoch is the position of the entry that opened or reopened it. Epochs are therefore never reused, even if
+//! the node was deleted in between.
+//!
+//! A report from a node without a live lease is rejected. It may have been sent before the lease expired, and applying
+//! it would restore endpoints that nothing would remove again.
 
 use crate::machine::conflicts::set_condition;
 use crate::machine::delete::{Removable, removable};
@@ -18,13 +20,13 @@ use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEff
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// Kubernetes' node-monitor-grace-period.
+/// The default lease duration, which equals Kubernetes' `node-monitor-grace-period`.
 const GRACE_SECONDS: u32 = 50;
-/// Bytes of a probe's output that are kept.
+/// Maximum number of bytes of a probe's output that are stored.
 const MESSAGE_BYTES: usize = 4096;
 const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
-/// A node said hello, or was heard again: its object is made or refreshed, its lease opened.
+/// Creates or updates a Node and opens its lease, when its agent connects or resumes heartbeats.
 pub(super) fn node_up(draft: &mut Draft<'_>, up: &NodeUp) -> Result<Done, Rejection> {
     check(up)?;
     let key = Key::new(Kind::Node, "", &up.node);
@@ -51,7 +53,8 @@ pub(super) fn node_up(draft: &mut Draft<'_>, up: &NodeUp) -> Result<Done, Reject
     Ok(object.map_or_else(|| Done::effect(effect), |object| Done::object(effect, object)))
 }
 
-/// Silence as a fact. Dropped unless it is the lease that was seen to fall silent.
+/// Expires a lease, and marks the node as Unknown and its pods as not ready. Does nothing unless the current lease is
+/// the one whose timeout the proposer observed.
 pub(super) fn expire_node(draft: &mut Draft<'_>, expire: &ExpireNode) -> Done {
     let lease = draft.state.lease(&expire.node).filter(|lease| !lease.expired && lease.epoch == expire.observed_lease);
     let Some(lease) = lease.cloned() else {
@@ -83,11 +86,11 @@ pub(super) fn expire_node(draft: &mut Draft<'_>, expire: &ExpireNode) -> Done {
     Done::effect(WriteEffect::Configured)
 }
 
-/// What a node's agent saw of its pods. Reports about other nodes' pods and former incarnations are passed over.
+/// Applies an agent's pod reports. Ignores reports for pods on other nodes and for pods whose UID has changed.
 pub(super) fn report_pods(draft: &mut Draft<'_>, report: &ReportPods) -> Result<Done, Rejection> {
     let node = Key::new(Kind::Node, "", &report.node);
     if !draft.state.is_live(&report.node) {
-        return Err(outcome::conflict(&node, "it has no live lease; its agent must say hello before it reports pods"));
+        return Err(outcome::conflict(&node, "it has no live lease; its agent must reconnect before it reports pods"));
     }
     let host_ips = draft.state.node(&report.node).map(hosts::primary_addresses).unwrap_or_default();
     let mut changed = false;
@@ -139,8 +142,8 @@ fn report_pod(draft: &mut Draft<'_>, pod: &Pod, (reported, host_ips): (&Reported
     draft.write(pod.into()).is_some()
 }
 
-/// On a dual-stack cluster a pod in its host's network, or with ports published in both families, is also reached at the
-/// host's address of the other family.
+/// Returns the host's address in the other family if the pod is also reachable there. This applies in a dual-stack
+/// cluster to a pod that uses the host network or publishes its ports in both families.
 fn other_host_ip(state: &State, pod: &Pod, (reported, host_ips): (&ReportedPod, &[String])) -> Option<String> {
     let listens = reported.dual_stack_host_ports || pod.spec.as_ref().is_some_and(|spec| spec.host_network);
     if state.stack() != Stack::Dual || !listens || !host_ips.contains(&reported.pod_ip) {
@@ -150,7 +153,7 @@ fn other_host_ip(state: &State, pod: &Pod, (reported, host_ips): (&ReportedPod, 
     host_ips.iter().find(|ip| ip.parse().is_ok_and(|ip| family_of(ip) != own)).cloned()
 }
 
-/// The agent stopped a pod that was marked for deletion: it goes, or waits for finalizers alone.
+/// Records that the agent stopped a terminating pod. The pod is removed unless it has finalizers.
 fn terminated(draft: &mut Draft<'_>, mut pod: Pod, now: &str) -> bool {
     if let Some(metadata) = &mut pod.metadata {
         metadata.deletion_grace_period_seconds = Some(0);
@@ -214,7 +217,7 @@ fn refresh(node: &mut Node, up: &NodeUp, now: &str) {
     );
 }
 
-/// True if the lease was opened or its terms changed. One that is open keeps its epoch.
+/// Opens or updates a node's lease, and returns true if it changed. A live lease keeps its epoch.
 fn open_lease(draft: &mut Draft<'_>, up: &NodeUp) -> bool {
     let grace_seconds = if up.grace_seconds == 0 { GRACE_SECONDS } else { up.grace_seconds };
     let old = draft.state.lease(&up.node).cloned();

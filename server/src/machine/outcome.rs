@@ -1,41 +1,42 @@
-//! Rejections, in Kubernetes' words: what a client sees when the state machine says no. Replicated, so a function of
-//! the state and the entry only.
+//! Constructors for the rejections that the state machine returns to clients, worded as in Kubernetes.
+//!
+//! Every member computes the rejection, so it must depend only on the state and the entry.
 
 use fairlead_proto::internal::v1::{Outcome, Rejection, rejection::Code};
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::FieldProblem;
 
-/// Nothing was changed, and why.
+/// Returns the outcome of a rejected command, which changed nothing.
 pub(super) fn rejected(revision: u64, rejection: Rejection) -> Outcome {
     Outcome { revision, key: rejection.key.clone(), rejection: Some(rejection), ..Outcome::default() }
 }
 
-/// `services "x" not found`.
+/// Returns `services "x" not found`.
 pub(super) fn not_found(key: &Key) -> Rejection {
     about(Code::NotFound, key, format!("{key} not found"))
 }
 
-/// `services "x" already exists`.
+/// Returns `services "x" already exists`.
 pub(super) fn already_exists(key: &Key) -> Rejection {
     about(Code::AlreadyExists, key, format!("{key} already exists"))
 }
 
-/// The object is no longer what the writer saw.
+/// Returns the conflict for an object that changed after the client read it.
 pub(crate) fn modified(key: &Key) -> Rejection {
     conflict(key, "the object has been modified; please apply your changes to the latest version and try again")
 }
 
-/// `Operation cannot be fulfilled on services "x": why`.
+/// Returns `Operation cannot be fulfilled on services "x": <detail>`.
 pub(super) fn conflict(key: &Key, why: &str) -> Rejection {
     about(Code::Conflict, key, format!("Operation cannot be fulfilled on {key}: {why}"))
 }
 
-/// `services "x" is forbidden: why`.
+/// Returns `services "x" is forbidden: <detail>`.
 pub(super) fn forbidden(key: &Key, why: &str) -> Rejection {
     about(Code::Forbidden, key, format!("{key} is forbidden: {why}"))
 }
 
-/// `Service "x" is invalid: spec.ports[0].port: …`, every problem with the object.
+/// Returns `Service "x" is invalid: spec.ports[0].port: …`, listing every problem with the object.
 pub(super) fn invalid(key: &Key, problems: &[Invalid]) -> Rejection {
     let mut rejection = about(Code::Invalid, key, String::new());
     rejection.message =
@@ -44,7 +45,7 @@ pub(super) fn invalid(key: &Key, problems: &[Invalid]) -> Rejection {
     rejection
 }
 
-/// A command, not an object, is at fault.
+/// Returns the rejection for an invalid command, as opposed to an invalid object.
 pub(super) fn invalid_command(problems: &[Invalid]) -> Rejection {
     Rejection {
         code: Code::Invalid as i32,
@@ -54,20 +55,20 @@ pub(super) fn invalid_command(problems: &[Invalid]) -> Rejection {
     }
 }
 
-/// A pool is full. `hint` says what to do about it.
+/// Returns the rejection for a full pool or a reached limit. `hint` describes the remedy.
 pub(super) fn exhausted(key: &Key, message: &str, hint: FieldProblem) -> Rejection {
     Rejection { causes: vec![hint], ..about(Code::Exhausted, key, message.to_owned()) }
 }
 
-/// A command that this machine version doesn't have.
+/// Returns the rejection for a command that the active machine version does not support.
 pub(super) fn unsupported(why: &str) -> Rejection {
     Rejection { code: Code::Unsupported as i32, message: why.to_owned(), causes: Vec::new(), key: None }
 }
 
-/// The request may have been executed before; it will not be now.
+/// Returns the rejection for a request that is not executed because it may have been executed before.
 pub(super) fn unknown_outcome() -> Rejection {
-    let message = "this request id is older than what the cluster remembers: whether it was executed is not known; \
-                   read the object, and retry with a new request id if need be";
+    let message = "the request ID is too old to deduplicate, so it is unknown whether the request was executed; read the \
+         object and retry with a new request ID if needed";
     Rejection { code: Code::UnknownOutcome as i32, message: message.to_owned(), causes: Vec::new(), key: None }
 }
 
@@ -75,7 +76,7 @@ fn about(code: Code, key: &Key, message: String) -> Rejection {
     Rejection { code: code as i32, message, causes: Vec::new(), key: Some(key.to_wire()) }
 }
 
-/// As Kubernetes joins several problems.
+/// Joins problems into one message, in Kubernetes' format.
 fn listed(problems: &[Invalid]) -> String {
     match problems {
         [one] => one.to_string(),

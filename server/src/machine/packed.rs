@@ -1,4 +1,6 @@
-//! Objects as the state keeps them: encoded. Few of them are looked at, and a decoded one takes four times as much memory.
+//! Encoded objects and a cache for decoding them.
+//!
+//! The state stores most objects encoded, because few are read and a decoded object takes four times as much memory.
 
 use bytes::Bytes;
 use fairlead_proto::model::ObjectRef;
@@ -7,18 +9,18 @@ use memchr::memmem;
 use prost::Message as _;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Objects that [`Decoded`] has at most.
+/// Maximum number of objects in a [`DecodeCache`].
 const LATELY: usize = 512;
-/// Places that each may have.
+/// Associativity of a [`DecodeCache`]: the number of entries in each set.
 const WAYS: usize = 4;
 
-/// Everything asks for them, and there are few.
+/// Returns true for the kinds that the state stores decoded, because they are few and are read constantly.
 #[must_use]
 pub const fn is_kept_whole(kind: Kind) -> bool {
     matches!(kind, Kind::Node | Kind::Namespace)
 }
 
-/// An encoded object; a clone is cheap.
+/// A protobuf-encoded [`Object`]. Cloning is cheap.
 #[derive(Clone, Debug, Eq)]
 pub struct Packed(Arc<[u8]>);
 
@@ -35,50 +37,51 @@ impl Packed {
         Self(object.encode_to_vec().into())
     }
 
-    /// The encoding.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The encoding, to be sent: nothing is copied.
+    /// Returns the encoded bytes as [`Bytes`], without copying them.
     #[must_use]
     pub fn shared(&self) -> Bytes {
         Bytes::from_owner(self.0.clone())
     }
 
-    /// The object.
+    /// Decodes the object.
     #[must_use]
     pub fn object(&self) -> ObjectRef {
-        // What was encoded here can be decoded.
+        // Decoding cannot fail because the bytes come from `Self::new`.
         let decoded = Object::decode(self.bytes());
         debug_assert!(decoded.is_ok(), "{decoded:?}");
         Arc::new(decoded.unwrap_or_default())
     }
 
-    /// The text is somewhere in it, as every text of an object is. Looked for without decoding.
+    /// Returns true if the encoded bytes contain `text`. Protobuf stores strings verbatim, so this can rule out a match
+    /// without decoding.
     #[must_use]
     pub fn mentions(&self, text: &str) -> bool {
         memmem::find(self.bytes(), text.as_bytes()).is_some()
     }
 
-    /// The very same bytes, not merely equal ones.
+    /// Returns true if both values share the same allocation.
     fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-/// An object as the state has it.
+/// A reference to an object in the form in which the state stores it.
 #[derive(Clone, Copy)]
 pub enum Held<'a> {
-    /// Decoded.
+    /// A decoded object. See [`is_stored_decoded`].
     Whole(&'a ObjectRef),
-    /// Encoded.
+    /// An encoded object.
     Packed(&'a Packed),
 }
 
 impl Held<'_> {
-    /// The object.
+    /// Returns the object, decoding it if necessary.
     #[must_use]
     pub fn object(&self) -> ObjectRef {
         match self {
@@ -87,7 +90,7 @@ impl Held<'_> {
         }
     }
 
-    /// Its encoding.
+    /// Returns the encoded object, encoding it if necessary.
     #[must_use]
     pub fn packed(&self) -> Packed {
         match self {
@@ -96,7 +99,7 @@ impl Held<'_> {
         }
     }
 
-    /// False if one of these texts is certainly not in it.
+    /// Returns false if the object certainly lacks one of `texts`. May return false positives.
     #[must_use]
     pub fn may_have(&self, texts: &[&str]) -> bool {
         match self {
@@ -106,13 +109,14 @@ impl Held<'_> {
     }
 }
 
-/// What was decoded or written lately: saves decoding again what many ask for. Nobody sees a difference but in time.
+/// A set-associative cache of recently decoded or written objects. It affects only performance.
 ///
-/// INVARIANT: an object stands beside the bytes that it is, and these are held, so that no others can come to their place.
+/// Entries are keyed by the address of the encoded bytes. Invariant: each entry holds a reference to those bytes, so
+/// their address cannot be reused while the entry exists.
 #[derive(Debug)]
 pub struct Decoded(Box<[Slot]>);
 
-/// The newest first.
+/// One set of cache entries, newest first.
 type Slot = Mutex<[Option<(Packed, ObjectRef)>; WAYS]>;
 
 impl Default for Decoded {
@@ -122,7 +126,7 @@ impl Default for Decoded {
 }
 
 impl Decoded {
-    /// The object of these bytes.
+    /// Returns the cached object for `packed`, or decodes and caches it.
     pub fn object(&self, packed: &Packed) -> ObjectRef {
         let Some(slot) = self.slot(packed) else { return packed.object() };
         if let Some((_, object)) =
@@ -135,19 +139,19 @@ impl Decoded {
         object
     }
 
-    /// Keeps an object that was just encoded.
+    /// Caches `object` as the decoded form of `packed`, evicting the oldest entry if the set is full.
     pub fn keep(&self, packed: &Packed, object: &ObjectRef) {
         if let Some(slot) = self.slot(packed) {
             let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
             let free = kept.iter().position(Option::is_none).unwrap_or(WAYS - 1);
             kept[..=free].rotate_right(1);
             let oldest = kept[0].replace((packed.clone(), object.clone()));
-            // Freed without the lock.
+            // Release the lock before freeing the evicted object.
             drop((kept, oldest));
         }
     }
 
-    /// Lets go of an object that is no longer so: some are large.
+    /// Removes the entry of an object that was replaced or deleted, because some objects are large.
     pub fn forget(&self, packed: &Packed) {
         let Some(slot) = self.slot(packed) else { return };
         let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
@@ -157,8 +161,8 @@ impl Decoded {
     }
 
     fn slot(&self, packed: &Packed) -> Option<&Slot> {
-        // Neighbours in memory differ by multiples of their size: multiplied by 2^64 over the golden ratio they are spread
-        // over the upper bits (Knuth, The Art of Computer Programming, 6.4).
+        // Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4). Neighbouring allocations differ by multiples
+        // of their size; multiplying by 2^64 divided by the golden ratio spreads them over the upper bits.
         let spread = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         self.0.get(usize::try_from(spread).unwrap_or_default() % (LATELY / WAYS))
     }
@@ -170,20 +174,20 @@ mod tests {
     use crate::machine::tests::service;
 
     #[test]
-    fn what_was_decoded_is_that_of_its_bytes_however_many_come_to_its_place() {
+    fn cache_returns_correct_objects_despite_collisions() {
         let decoded = Decoded::default();
         let packed: Vec<Packed> =
             (0..LATELY * 3).map(|index| Packed::new(&service(&format!("s{index}")).into())).collect();
         for _ in 0..2 {
             for (index, one) in packed.iter().enumerate() {
                 assert_eq!(decoded.object(one).metadata().name, format!("s{index}"));
-                assert!(Arc::ptr_eq(&decoded.object(one), &decoded.object(one)), "decoded once");
+                assert!(Arc::ptr_eq(&decoded.object(one), &decoded.object(one)), "the second lookup must hit the cache");
             }
         }
         let last = packed.last().unwrap();
         let (equal, held) = (Packed::new(&last.object()), || Arc::strong_count(&last.0) > 1);
         decoded.forget(&equal);
-        assert!(held(), "equal bytes are not the same");
+        assert!(held(), "an equal copy must not remove the entry");
         decoded.forget(last);
         assert!(!held());
     }

@@ -1,7 +1,8 @@
-//! Creating and updating objects: preconditions, what servers set, what may not change. Allocation is `service`'s.
+//! Executes the Put command: checks preconditions and immutable fields, and sets the server-managed fields. The
+//! `service` module allocates addresses and ports.
 //!
-//! The proposer admitted the object against the state that it saw; here it is judged once more, against the state that
-//! is. A Put that changes nothing takes no revision.
+//! The proposer admitted the object against a state that may be out of date, so it is validated again here against the
+//! current state. A Put that changes nothing takes no revision.
 
 use crate::machine::delete::{self, Removable};
 use crate::machine::derive;
@@ -13,19 +14,19 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{EndpointSlice, Kind, NamespaceStatus, Object, WriteEffect, object};
 use fairlead_proto::{convert, manifest};
 
-/// Events of clients that are kept at once.
+/// Maximum number of client-written Events in the state.
 pub const MAX_EVENTS: usize = 8_192;
 
-/// Slices of clients that are kept at once.
+/// Maximum number of client-written EndpointSlices in the state.
 pub const MAX_SLICES: usize = 16_384;
-/// Endpoints, each times its ports, that the slices of one service may have.
+/// Maximum total size of one Service's EndpointSlices, counted as endpoints times ports.
 pub const MAX_FROM_SLICES: usize = 20_000;
 
-/// The machine version from which what is kept of a status beside our fields is written with the status, and only then, and
-/// so are the owners of its fields.
+/// The machine version from which the status part of `extra_json` is written by status updates and only by them. From
+/// this version on, status updates also write `managedFields`.
 const STATUS_IS_WHOLE: u32 = 5;
 
-/// Executes a Put.
+/// Executes a Put command.
 pub(super) fn put(draft: &mut Draft<'_>, mut put: Put) -> Result<Done, Rejection> {
     let object = put.object.take().filter(|object| object.kind.is_some());
     let Some(object) = object else {
@@ -64,7 +65,7 @@ fn check_preconditions(put: &Put, key: &Key, (object, current): (&Object, &Objec
         _ => {}
     }
     let (given, has) = (&object.metadata().uid, &current.metadata().uid);
-    // Without a precondition the uid is one for a create that turned out to be an update.
+    // Without a precondition, the UID was generated in case the Put creates the object, so an update ignores it.
     if put.precondition.is_some() && !given.is_empty() && given != has {
         let why = format!("Precondition failed: UID in precondition: {given}, UID in object meta: {has}");
         return Err(outcome::conflict(key, &why));
@@ -75,14 +76,14 @@ fn check_preconditions(put: &Put, key: &Key, (object, current): (&Object, &Objec
 fn create(draft: &mut Draft<'_>, key: &Key, mut object: Object) -> Result<Done, Rejection> {
     check_namespace(draft, key)?;
     match &mut object.kind {
-        Some(object::Kind::Service(it)) => {
-            service::complete(draft.state, it, None).map_err(|refused| refused.about(key))?
+        Some(object::Kind::Service(new)) => {
+            service::complete(draft.state, new, None).map_err(|refused| refused.about(key))?
         }
-        Some(object::Kind::Endpoints(it)) => *it = draft.written_by_hand(std::mem::take(it), (key, None)),
-        Some(object::Kind::Namespace(it)) => it.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
+        Some(object::Kind::Endpoints(new)) => *new = draft.written_by_hand(std::mem::take(new), (key, None)),
+        Some(object::Kind::Namespace(new)) => new.status = Some(NamespaceStatus { phase: "Active".to_owned() }),
         Some(object::Kind::Event(_)) => check_room_for_events(draft, key)?,
-        Some(object::Kind::EndpointSlice(it)) => check_room_for_slice(draft, (key, it), true)?,
-        Some(object::Kind::Node(it)) => it.host_report.clear(),
+        Some(object::Kind::EndpointSlice(new)) => check_room_for_slice(draft, (key, new), true)?,
+        Some(object::Kind::Node(new)) => new.host_report.clear(),
         Some(object::Kind::Pod(_)) | None => {}
     }
     if let Some(metadata) = object.metadata_mut() {
@@ -142,7 +143,7 @@ fn update_status(draft: &mut Draft<'_>, object: &Object, current: &ObjectRef) ->
         (Some(object::Kind::Node(new)), Some(object::Kind::Node(given))) => new.status.clone_from(&given.status),
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(given))) => new.status.clone_from(&given.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(given))) => new.status.clone_from(&given.status),
-        // A namespace's phase says whether it is being deleted: only servers know.
+        // A namespace's phase reflects whether it is being deleted, so only the servers set it.
         (Some(object::Kind::Namespace(_)), Some(object::Kind::Namespace(_))) => {}
         _ => {
             return Err(outcome::invalid(&key, &[Invalid::forbidden("status", "objects of this kind have no status")]));
@@ -160,7 +161,7 @@ fn update_status(draft: &mut Draft<'_>, object: &Object, current: &ObjectRef) ->
     Ok(finish(draft, new, &key))
 }
 
-/// Writes an update, or removes an object whose last finalizer it took away.
+/// Writes an updated object, or removes it if it is terminating and nothing blocks its removal any longer.
 fn finish(draft: &mut Draft<'_>, object: Object, key: &Key) -> Done {
     let marked = !object.metadata().deletion_timestamp.is_empty();
     if marked && delete::removable(draft.state, &object) == Removable::Now {
@@ -182,7 +183,7 @@ fn written(object: Option<ObjectRef>, effect: WriteEffect) -> Done {
     object.map_or_else(|| Done::effect(WriteEffect::Unchanged), |object| Done::object(effect, object))
 }
 
-/// A new object's namespace must exist and not be on its way out.
+/// Checks that a new object's namespace exists and is not terminating.
 fn check_namespace(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
     if !key.kind.is_namespaced() {
         return Ok(());
@@ -199,24 +200,25 @@ fn check_namespace(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
     Err(outcome::forbidden(key, &why))
 }
 
-/// Whoever tells of everything may not fill the memory.
+/// Enforces [`MAX_EVENTS`], so that a client that creates many Events cannot exhaust the memory.
 fn check_room_for_events(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
     if draft.state.count_of(Kind::Event) < MAX_EVENTS {
         return Ok(());
     }
-    let why = format!("{MAX_EVENTS} events are kept already");
-    let hint = Invalid::forbidden("metadata.name", "events go an hour after they happened last").to_wire();
+    let why = format!("the limit of {MAX_EVENTS} events is reached");
+    let hint = Invalid::forbidden("metadata.name", "events expire one hour after their last occurrence; retry later or delete some").to_wire();
     Err(outcome::exhausted(key, &why, hint))
 }
 
-/// A slice's endpoints are copied into its service's record, which is one object.
+/// Enforces [`MAX_SLICES`] and [`MAX_SERVICE_SLICE_SIZE`]. The latter is needed because the endpoints of all of a
+/// Service's slices are copied into a single Endpoints object.
 fn check_room_for_slice(
     draft: &Draft<'_>,
     (key, slice): (&Key, &EndpointSlice),
     is_new: bool,
 ) -> Result<(), Rejection> {
     if is_new && draft.state.slice_count() >= MAX_SLICES {
-        return Err(outcome::forbidden(key, &format!("{MAX_SLICES} endpointslices are kept already")));
+        return Err(outcome::forbidden(key, &format!("the limit of {MAX_SLICES} EndpointSlices is reached; delete some first")));
     }
     let Some(service) = slices::service_of(slice) else { return Ok(()) };
     let others = draft.state.slices_of(&key.namespace, service);
@@ -226,12 +228,13 @@ fn check_room_for_slice(
         return Ok(());
     }
     let why = format!(
-        "the endpointslices of service {service:?} would have {size} endpoints, each times its ports: at most {MAX_FROM_SLICES}"
+        "the EndpointSlices of service {service:?} would have {size} endpoints, counting each once per port; \
+             the limit is {MAX_FROM_SLICES}"
     );
     Err(outcome::forbidden(key, &why))
 }
 
-/// A record that servers derive can't be written by anybody else.
+/// Rejects a client's write to Endpoints that the servers derive from a Service's selector.
 pub(super) fn check_hand_written(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> {
     let service = draft.state.get(&Key::new(Kind::Service, &key.namespace, &key.name));
     if service.as_ref().and_then(|object| object.as_service()).is_some_and(derive::is_derived) {
@@ -244,7 +247,7 @@ pub(super) fn check_hand_written(draft: &Draft<'_>, key: &Key) -> Result<(), Rej
     Ok(())
 }
 
-/// What servers set stays as it is, whatever the writer sent.
+/// Copies the server-managed metadata from the stored object, overriding what the client sent.
 fn keep_server_set(object: &mut Object, current: &Object) {
     let old = current.metadata();
     let Some(new) = object.metadata_mut() else {
@@ -262,7 +265,7 @@ fn keep_server_set(object: &mut Object, current: &Object) {
     }
 }
 
-/// Nobody can hold back an object that is being deleted any more.
+/// Reports finalizers that an update adds to an object that is already being deleted.
 fn new_finalizers(object: &Object, current: &Object) -> Vec<Invalid> {
     let old = current.metadata();
     if old.deletion_timestamp.is_empty() {
@@ -290,7 +293,7 @@ fn spec_changed(new: &Object, old: &Object) -> bool {
         (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => kept_differ || new.spec != old.spec,
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => kept_differ || new.spec != old.spec,
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => kept_differ || new.spec != old.spec,
-        // Its whole content is one, and its labels say what it is for.
+        // An EndpointSlice has no `spec`, so all its content counts, as do the labels that select its Service.
         (Some(object::Kind::EndpointSlice(new)), Some(object::Kind::EndpointSlice(was))) => {
             let labels_differ =
                 new.metadata.as_ref().map(|it| &it.labels) != was.metadata.as_ref().map(|it| &it.labels);

@@ -1,7 +1,7 @@
-//! The ranges that ClusterIPs come from: one, or on a dual-stack cluster one of each family. Pure.
+//! The ranges from which ClusterIPs are allocated: one, or one per family in a dual-stack cluster.
 //!
-//! INVARIANT: how many there are is settled when the cluster is founded. Whatever only a dual-stack cluster does asks for
-//! [`Stack::Dual`], so that the entries of any other lead where they always led.
+//! Invariant: the number of ranges is fixed when the cluster is initialized. All dual-stack behaviour is conditional on
+//! [`Stack::Dual`], so it cannot change the effect of any entry in the log of a single-stack cluster.
 
 use crate::machine::allocate::{Addresses, Refused};
 use ipnet::IpNet;
@@ -9,22 +9,23 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// The name of a family in Kubernetes' API.
+/// Returns the Kubernetes name of an address's family: `IPv4` or `IPv6`.
 #[must_use]
 pub fn family_of(address: IpAddr) -> &'static str {
     if address.is_ipv4() { "IPv4" } else { "IPv6" }
 }
 
-/// How many address families a cluster has.
+/// Whether a cluster has one address family or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stack {
-    /// One: a pod is where its first address is.
+    /// One family. Only a pod's first address is used.
     Single,
-    /// Both: a pod is where its first address of each is.
+    /// Both families. A pod's first address of each family is used.
     Dual,
 }
 
-/// The ranges as they are written: one, or two of different families joined by a comma; the first is the default.
+/// The configured Service CIDRs: one, or two of different families separated by a comma. The first determines the
+/// default family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Deserialize)]
 #[serde(try_from = "String")]
 pub struct Cidrs {
@@ -32,24 +33,24 @@ pub struct Cidrs {
     second: Option<IpNet>,
 }
 
-/// The text is no such ranges.
+/// The error for a string that is not a valid [`Cidrs`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("must be an IP network, like 10.96.0.0/12, or two of different families, like 10.96.0.0/12,fd00:96::/112")]
 pub struct BadCidrs;
 
 impl Cidrs {
-    /// The range of the default family.
+    /// Returns the range of the default family.
     #[must_use]
     pub fn first(&self) -> IpNet {
         self.first
     }
 
-    /// All ranges, the default one first.
+    /// Returns all ranges, starting with that of the default family.
     pub fn iter(&self) -> impl Iterator<Item = IpNet> + use<> {
         std::iter::once(self.first).chain(self.second)
     }
 
-    /// The range that an address is in.
+    /// Returns the range that contains `address`.
     #[must_use]
     pub fn containing(&self, address: IpAddr) -> Option<IpNet> {
         self.iter().find(|range| range.contains(&address))
@@ -89,7 +90,7 @@ impl fmt::Display for Cidrs {
     }
 }
 
-/// The addresses of all ranges: which are free, and which one is next.
+/// The ClusterIP pools of a cluster, one per address family.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ranges {
     first: Addresses,
@@ -97,68 +98,68 @@ pub struct Ranges {
 }
 
 impl Ranges {
-    /// No range: nothing can be allocated.
+    /// Creates an instance without ranges, from which nothing can be allocated.
     #[must_use]
     pub fn empty() -> Self {
         Self { first: Addresses::empty(), second: None }
     }
 
-    /// Every usable address of them.
+    /// Creates pools of all usable addresses in `cidrs`.
     #[must_use]
     pub fn new(cidrs: Cidrs) -> Self {
         Self { first: Addresses::of_cidr(cidrs.first), second: cidrs.second.map(Addresses::of_cidr) }
     }
 
-    /// One family or both.
+    /// Returns whether there are pools for one family or for both.
     #[must_use]
     pub fn stack(&self) -> Stack {
         if self.second.is_some() { Stack::Dual } else { Stack::Single }
     }
 
-    /// The default family.
+    /// Returns the default family.
     #[must_use]
     pub fn family(&self) -> &'static str {
         self.first.family()
     }
 
-    /// The addresses of a family, if the cluster has it.
+    /// Returns the pool of a family, or `None` if the cluster does not have that family.
     #[must_use]
     pub fn of(&self, family: &str) -> Option<&Addresses> {
         [Some(&self.first), self.second.as_ref()].into_iter().flatten().find(|range| range.family() == family)
     }
 
-    /// The ranges as text.
+    /// Returns the ranges as a comma-separated string, in the format of [`Cidrs`].
     #[must_use]
     pub fn text(&self) -> String {
         let second = self.second.iter().map(Addresses::range);
         std::iter::once(self.first.range()).chain(second).collect::<Vec<_>>().join(",")
     }
 
-    /// May this address be taken?
+    /// Checks that `address` can be allocated.
     ///
     /// # Errors
-    /// [`Refused`] says why not.
+    /// Returns [`AddressError`] if it is out of range or already allocated.
     pub fn check(&self, address: IpAddr) -> Result<(), Refused> {
         self.of(family_of(address)).unwrap_or(&self.first).check(address)
     }
 
-    /// Takes an address; false if it isn't free.
+    /// Allocates `address`. Returns false if it is not free.
     pub fn take(&mut self, address: IpAddr) -> bool {
         self.of_address(address).take(address)
     }
 
-    /// Gives an address back; false if it wasn't taken.
+    /// Releases `address`. Returns false if it is not allocated.
     pub fn release(&mut self, address: IpAddr) -> bool {
         self.of_address(address).release(address)
     }
 
-    /// Taken addresses.
+    /// Returns how many addresses are allocated in all pools.
     #[must_use]
     pub fn taken(&self) -> u128 {
         self.first.taken() + self.second.as_ref().map_or(0, Addresses::taken)
     }
 
-    /// The range of an address's family; the first if there is none, which then refuses it.
+    /// Returns the pool for the family of `address`. Falls back to the first pool, which then rejects the address.
     fn of_address(&mut self, address: IpAddr) -> &mut Addresses {
         match &mut self.second {
             Some(second) if second.family() == family_of(address) => second,
@@ -172,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_one_or_two_of_different_families() {
+    fn parses_one_cidr_or_two_of_different_families() {
         for text in ["10.96.0.0/12", "fd00:96::/112", "10.96.0.0/12,fd00:96::/112", "fd00:96::/112,10.96.0.0/12"] {
             let cidrs: Cidrs = text.parse().unwrap();
             assert_eq!(cidrs.to_string(), text);
@@ -193,13 +194,13 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_of_the_range_of_its_family() {
+    fn allocates_from_pool_of_matching_family() {
         let mut ranges = Ranges::new("10.96.0.0/28,fd00:96::/124".parse().unwrap());
         let [four, six, other] = ["10.96.0.5", "fd00:96::5", "fd00:97::5"].map(|text| text.parse().unwrap());
         assert!(ranges.take(four) && ranges.take(six) && !ranges.take(six) && !ranges.take(other));
         assert_eq!((ranges.taken(), ranges.of("IPv6").unwrap().taken()), (2, 1));
         assert_eq!(ranges.check(six), Err(Refused::Taken));
-        let Err(Refused::OutOfRange { range, .. }) = ranges.check(other) else { panic!("it is out of range") };
+        let Err(Refused::OutOfRange { range, .. }) = ranges.check(other) else { panic!("expected an out-of-range error") };
         assert_eq!(range, "fd00:96::/124");
         assert!(ranges.release(four) && ranges.release(six) && !ranges.release(four));
         assert_eq!(ranges, Ranges::new("10.96.0.0/28,fd00:96::/124".parse().unwrap()));

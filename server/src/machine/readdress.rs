@@ -26,7 +26,7 @@ pub(super) fn follow_node(draft: &mut Draft<'_>, node: &str, old: &[String], new
 fn moved(pod: &Pod, lost: &[IpAddr], new: &[IpAddr]) -> Option<Pod> {
     let status = pod.status.as_ref().filter(|_| !derive::is_finished(pod))?;
     let primary = *new.first()?;
-    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|one| &one.ip));
+    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
     let old: Vec<IpAddr> = listed.filter_map(|text| text.parse().ok()).collect();
     let moves = |address: &IpAddr| lost.contains(address) && listens_on_any_address(pod, *address);
     if !old.iter().any(moves) {
@@ -34,7 +34,7 @@ fn moved(pod: &Pod, lost: &[IpAddr], new: &[IpAddr]) -> Option<Pod> {
     }
     let mut addresses: Vec<IpAddr> = Vec::new();
     for address in old {
-        let same_family = new.iter().copied().find(|one| one.is_ipv4() == address.is_ipv4());
+        let same_family = new.iter().copied().find(|candidate| candidate.is_ipv4() == address.is_ipv4());
         let next = if moves(&address) { same_family } else { Some(address) };
         let next = next.filter(|next| !addresses.contains(next));
         addresses.extend(next);

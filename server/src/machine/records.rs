@@ -1,5 +1,6 @@
-//! The state as records: what storage keeps and a Raft snapshot carries. Law: `from_records(records(s))` is `s`, with
-//! the same digest; pools and indexes are rebuilt, not stored.
+//! Converts the state to and from records, the form used in storage and in Raft snapshots.
+//!
+//! Invariant: `from_records(records(s))` equals `s` and has the same digest. Pools and indexes are rebuilt, not stored.
 
 use crate::machine::access::access_key;
 use crate::machine::state::{SessionHeader, cluster_addresses, node_ports};
@@ -11,58 +12,62 @@ use fairlead_proto::mutant::{self, Mutant};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Version of the record format. A reader refuses a newer one.
+/// The version of the record format. Records in a newer format are rejected.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// Why records are no state. Each is corruption or a newer program's work: a refusal to start, never an empty state.
+/// Why records do not form a valid state.
+///
+/// Each error means that the data is corrupt or was written by a newer binary. The server must then fail to start; it
+/// must never fall back to an empty state.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// No meta record.
+    /// The meta record is missing.
     #[error("the state has no meta record")]
     NoMeta,
-    /// More than one meta record.
-    #[error("the state has two meta records")]
+    /// There is more than one meta record.
+    #[error("the state has more than one meta record")]
     TwoMetas,
-    /// Written by a newer program.
-    #[error("the state has format {0}, this program reads up to {FORMAT_VERSION}: start the version that wrote it")]
+    /// The records have a newer format than this binary supports.
+    #[error("the state has format version {0}, but this binary supports only up to {FORMAT_VERSION}; start the \
+         version that wrote it")]
     Format(u32),
-    /// The cluster's settings don't parse.
-    #[error("the state's settings are not valid: {0}")]
+    /// The cluster's settings are invalid.
+    #[error("the state has invalid cluster settings: {0}")]
     Settings(String),
-    /// A record of no known kind.
-    #[error("a state record is of an unknown kind")]
+    /// A record has an unknown kind.
+    #[error("a state record has an unknown kind")]
     UnknownRecord,
-    /// An object that occurs twice.
-    #[error("the state has {0} twice")]
+    /// An object occurs more than once.
+    #[error("the state contains {0} more than once")]
     Twice(Key),
-    /// An object of a revision beyond the state's.
-    #[error("{0} has a revision beyond the state's")]
+    /// An object's revision is higher than the state's.
+    #[error("{0} has a higher revision than the state")]
     Future(Key),
-    /// Two services hold one address or port.
-    #[error("{0} holds an address or node port that is another's or out of range")]
+    /// A Service holds a ClusterIP or NodePort that another Service holds or that is out of range.
+    #[error("{0} has a ClusterIP or NodePort that is already allocated or out of range")]
     Taken(Key),
-    /// The event window.
+    /// The stored history is invalid.
     #[error(transparent)]
     History(#[from] HistoryError),
-    /// The window doesn't end where the state is.
-    #[error("the newest event has revision {newest}, the state {revision}")]
+    /// The history does not end at the state's revision.
+    #[error("the history ends at revision {newest}, but the state is at revision {revision}")]
     Window {
-        /// Of the newest event.
+        /// The revision of the newest event.
         newest: u64,
-        /// Of the state.
+        /// The revision of the state.
         revision: u64,
     },
 }
 
 impl State {
-    /// All records of the state, the meta record first. Events are the window's (`History::records`).
+    /// Returns all records of the state, starting with the meta record. For the events, see `History::records`.
     pub fn records(&self) -> impl Iterator<Item = StateRecord> + '_ {
         let meta = std::iter::once(state_record::Kind::Meta(self.meta()));
         let objects = self.objects().map(|object| state_record::Kind::Object(Arc::unwrap_or_clone(object)));
         meta.chain(objects).map(|kind| StateRecord { kind: Some(kind) }).chain(self.other_records())
     }
 
-    /// Those that are neither the meta record nor objects.
+    /// Returns the lease, session and access records.
     pub(super) fn other_records(&self) -> impl Iterator<Item = StateRecord> + '_ {
         let leases = self.leases().map(state_record::Kind::Lease);
         let sessions =
@@ -106,7 +111,8 @@ impl State {
     }
 }
 
-/// A snapshot in the making, of its records one by one: all of them beside it would be several times the memory.
+/// Builds a [`Snapshot`] from one record at a time. Collecting all records first would take several times as much
+/// memory.
 pub(super) struct Loading {
     state: State,
     history: Restoring,
@@ -114,7 +120,7 @@ pub(super) struct Loading {
 }
 
 impl Loading {
-    /// Begins with the meta record.
+    /// Creates a loader from the meta record.
     pub(super) fn new(meta: &StateMeta) -> Result<Self, DecodeError> {
         if meta.format_version > FORMAT_VERSION {
             return Err(DecodeError::Format(meta.format_version));
@@ -126,7 +132,8 @@ impl Loading {
         Ok(Self { state, history: Restoring::new(meta.compacted), sessions: Sessions::default() })
     }
 
-    /// Adds a record. Several sessions of one client are joined: storage keeps a session's header and each of its writes apart.
+    /// Adds a record. Session records of the same client are merged, because storage holds a session's header and each
+    /// of its writes separately.
     pub(super) fn add(&mut self, record: state_record::Kind) -> Result<(), DecodeError> {
         match record {
             state_record::Kind::Meta(_) => return Err(DecodeError::TwoMetas),
@@ -142,7 +149,7 @@ impl Loading {
         Ok(())
     }
 
-    /// The whole.
+    /// Checks that the history matches the state, and returns the snapshot.
     pub(super) fn finish(mut self) -> Result<Snapshot, DecodeError> {
         self.sessions.load(&mut self.state);
         let (newest, revision) = (self.history.newest(), self.state.revision());
@@ -154,7 +161,7 @@ impl Loading {
     }
 }
 
-/// Session records being joined.
+/// Partial session records, merged by client.
 #[derive(Default)]
 struct Sessions(BTreeMap<String, Session>);
 

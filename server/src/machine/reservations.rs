@@ -32,7 +32,7 @@ pub(super) struct Reservations(Map<(IpNet, bool, Host), String>);
 pub struct Reservation<'a> {
     /// The network.
     pub network: IpNet,
-    /// It is a DNS resolver, which a Service may request explicitly.
+    /// Whether the entry is a DNS resolver's address, which a Service may still request explicitly.
     pub resolver: bool,
     host: &'a Host,
     description: &'a str,

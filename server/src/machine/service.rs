@@ -1,8 +1,11 @@
-//! Completing a Service: what an update leaves out is carried over, families are filled in, ClusterIPs and NodePorts
-//! are allocated. In Kubernetes these are several writes and a repair loop; here they are one entry, so that an
-//! address is never held by nobody or by two.
+//! Completes a Service on write: carries over the values that an update omits, fills in the address families, and
+//! allocates ClusterIPs and NodePorts.
 //!
-//! Pools are only read here: `State::replace` takes what the completed object holds and frees what the old one held.
+//! Kubernetes needs several writes and a repair loop for this. Here it happens in one entry, so an address can neither
+//! leak nor be allocated twice.
+//!
+//! This module only reads the pools. `State::replace` allocates what the completed Service holds and releases what the
+//! old one held.
 
 use crate::machine::allocate::{Addresses, Pool, seed};
 use crate::machine::ranges::{Stack, family_of};
@@ -18,16 +21,16 @@ use std::net::IpAddr;
 
 const PORT_TAKEN: &str = "provided port is already allocated";
 
-/// Why a service can't be completed.
+/// Why a Service cannot be completed.
 #[derive(Debug, PartialEq)]
 pub(super) enum Refused {
     Invalid(Vec<Invalid>),
-    /// A pool is full: message, and the field with what to do.
+    /// A pool is full. Holds the error message, and the affected field with a suggested remedy.
     Exhausted(String, FieldProblem),
 }
 
 impl Refused {
-    /// The rejection of a write of this service.
+    /// Converts the error to the rejection of a write to the Service `key`.
     pub(super) fn about(self, key: &Key) -> Rejection {
         match self {
             Self::Invalid(problems) => outcome::invalid(key, &problems),
@@ -36,8 +39,9 @@ impl Refused {
     }
 }
 
-/// Copies allocated values that an update omits and its type still needs, and drops those that its type has no use
-/// for, unless the update changes them too (Kubernetes' `patchAllocatedValues`, `dropTypeDependentFields`).
+/// Copies allocated values that an update omits and that the Service's type still needs. Drops those that the type no
+/// longer needs, unless the update also changes them. Corresponds to Kubernetes' `patchAllocatedValues` and
+/// `dropTypeDependentFields`.
 pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
     let (Some(old), Some(spec)) = (&old.spec, &mut new.spec) else {
         return;
@@ -62,8 +66,8 @@ pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
     }
 }
 
-/// Fills in families and allocates what the service needs and hasn't got. `old` is the service as it is, whose
-/// addresses and ports are its own to keep.
+/// Fills in the address families and allocates missing ClusterIPs and NodePorts. `old` is the stored Service, whose
+/// addresses and ports may be reused.
 pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), Refused> {
     let metadata = service.metadata.as_ref();
     let uid = metadata.map(|metadata| metadata.uid.as_str()).unwrap_or_default();
@@ -98,18 +102,19 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
     exhausted.map_or(Ok(()), Err)
 }
 
-/// A load balancer may do without node ports; ones asked for by number it gets all the same.
+/// Returns true if missing NodePorts are allocated automatically. A LoadBalancer Service can opt out, but still gets
+/// the NodePorts that it requests explicitly.
 fn allocates_node_ports(spec: &ServiceSpec) -> bool {
     needs_node_ports(spec) && (spec.r#type == "NodePort" || spec.allocate_load_balancer_node_ports != Some(false))
 }
 
-/// No address is wanted: its pods are found by name.
+/// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
 pub(crate) fn is_headless(spec: &ServiceSpec) -> bool {
     spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
 }
 
 fn carry_addresses(spec: &mut ServiceSpec, old: &ServiceSpec) {
-    // Whoever changed only the singular field meant the first of the plural one too, and the other way round.
+    // An update to only one of `clusterIP` and `clusterIPs` applies to the other too.
     if spec.cluster_ip != old.cluster_ip && spec.cluster_ips == old.cluster_ips && !spec.cluster_ip.is_empty() {
         spec.cluster_ips = vec![spec.cluster_ip.clone()];
     }
@@ -127,7 +132,7 @@ fn carry_addresses(spec: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-/// By port name, as everything else of the port may have changed.
+/// Carries over omitted NodePorts. Ports are matched by name because all their other fields may have changed.
 fn carry_node_ports(spec: &mut ServiceSpec, old: &ServiceSpec) {
     let used = |spec: &ServiceSpec| {
         spec.ports.iter().map(|port| port.node_port).filter(|port| *port != 0).collect::<BTreeSet<_>>()
@@ -214,7 +219,7 @@ fn next_address(state: &State, range: &Addresses, identity: [&str; 2]) -> Result
             return full(&message, ("spec.clusterIPs", "ServiceCIDRFull", hint.to_owned()));
         }
         let hint = format!(
-            "every address of {} is in use: delete a service, or make this one headless (clusterIP: None)",
+            "every address of {} is in use; delete a Service, or make this one headless (clusterIP: None)",
             range.range()
         );
         full("failed to allocate a serviceIP: range is full", ("spec.clusterIPs", "ServiceCIDRFull", hint))
@@ -226,7 +231,7 @@ fn allocate_ports(
     (spec, own): (&mut ServiceSpec, BTreeSet<u16>),
     identity: [&str; 2],
 ) -> Result<(), Refused> {
-    // A pool in which this service's ports are free: it may move them among its own ports.
+    // Work on a copy of the pool in which this Service's NodePorts are free, so that it can swap them among its ports.
     let mut pool = state.node_ports().clone();
     for port in &own {
         pool.release((*port).into());
@@ -237,7 +242,7 @@ fn allocate_ports(
     for (index, port) in named.chain([(None, spec.health_check_node_port)]).filter(|(_, port)| *port != 0) {
         let field =
             index.map_or("spec.healthCheckNodePort".to_owned(), |index| format!("spec.ports[{index}].nodePort"));
-        // Ports of one service may share a number: they differ in protocol, or validation has said so.
+        // Ports of one Service may share a NodePort. Validation has ensured that their protocols differ.
         if taken.contains(&port) {
             continue;
         }
@@ -262,11 +267,13 @@ fn allocate_ports(
 
 fn fill_ports(spec: &mut ServiceSpec, pool: &mut Pool, identity: [&str; 2]) -> Result<(), Refused> {
     let no_port = || {
-        let hint = "every node port is in use: delete a service of type NodePort or LoadBalancer, or set allocateLoadBalancerNodePorts: false";
+        let hint = "every NodePort is in use; delete a Service of type NodePort or LoadBalancer, or set \
+             allocateLoadBalancerNodePorts: false";
         full("failed to allocate a nodePort: range is full", ("spec.ports", "NodePortRangeFull", hint.to_owned()))
     };
     if allocates_node_ports(spec) {
-        // Ports with one number share a node port as long as their protocols differ.
+        // Ports with the same number share a NodePort if their protocols differ. This maps port to NodePort to
+        // protocols.
         let mut given: BTreeMap<i32, BTreeMap<i32, BTreeSet<String>>> = BTreeMap::new();
         for port in spec.ports.iter().filter(|port| port.node_port != 0) {
             given.entry(port.port).or_default().entry(port.node_port).or_default().insert(port.protocol.clone());
@@ -301,7 +308,7 @@ fn full(message: &str, (field, reason, hint): (&str, &str, String)) -> Refused {
     )
 }
 
-/// A list as Kubernetes' messages show it: JSON.
+/// Formats a list as JSON, as Kubernetes does in error messages.
 pub(super) fn shown(list: &[String]) -> Shown {
     Shown(format!("[{}]", list.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")))
 }

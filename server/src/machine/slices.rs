@@ -1,25 +1,27 @@
-//! What hand-written EndpointSlices give to the records of services. Pure.
+//! Pure functions that merge client-written EndpointSlices into a Service's Endpoints object.
 //!
-//! Laws: a record is what is its own (pods' endpoints, or those written as v1 Endpoints) and, after it, what each slice of its
-//! service gives, by the slice's name; each endpoint from a slice is tagged with it, so that either part can be made anew without
-//! the other. A slice's part depends on that slice alone. Reading a record as v1 Endpoints and writing it back changes nothing,
-//! though that form has no tags.
+//! Invariants:
+//! - An Endpoints object lists its own endpoints first: those derived from pods or written as v1 Endpoints. The
+//!   endpoints of each of the Service's slices follow, ordered by slice name.
+//! - Each endpoint from a slice is tagged with the slice's name, so either part can be rebuilt without the other.
+//! - A slice's endpoints depend only on that slice.
+//! - Reading the object as v1 Endpoints and writing it back changes nothing, even though that format has no tags.
 
 use fairlead_proto::v1::{Endpoint, EndpointPort, EndpointSlice, Endpoints, SliceEndpoint, SlicePort};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Label of a slice with the name of its service.
+/// The EndpointSlice label that holds the name of its Service.
 pub const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
-/// The service that a slice is of; `None` = it serves nothing.
+/// Returns the name of the Service that a slice belongs to, or `None` if the label is missing or empty.
 #[must_use]
 pub fn service_of(slice: &EndpointSlice) -> Option<&str> {
     let labels = slice.metadata.as_ref().map(|metadata| &metadata.labels);
     labels?.get(SERVICE_LABEL).map(String::as_str).filter(|service| !service.is_empty())
 }
 
-/// What a slice gives, in its order. Names of the type FQDN are no addresses.
+/// Returns the endpoints that a slice contributes, in the slice's order. FQDN endpoints are skipped.
 #[must_use]
 pub fn endpoints(slice: &EndpointSlice) -> Vec<Endpoint> {
     let name = slice.metadata.as_ref().map(|metadata| metadata.name.as_str()).unwrap_or_default();
@@ -27,7 +29,7 @@ pub fn endpoints(slice: &EndpointSlice) -> Vec<Endpoint> {
     slice.endpoints.iter().filter_map(|given| endpoint(given, (name, &ports))).collect()
 }
 
-/// How much a slice adds to its service's record: its endpoints times their ports.
+/// Returns the size that a slice adds to its Service's Endpoints: the number of endpoints times the number of ports.
 #[must_use]
 pub fn size(slice: &EndpointSlice) -> usize {
     slice.endpoints.len() * slice.ports.len().max(1)
@@ -54,7 +56,7 @@ fn endpoint(given: &SliceEndpoint, (slice, ports): (&str, &[EndpointPort])) -> O
     })
 }
 
-/// `None`: no port in particular.
+/// Converts a slice's port. Returns `None` if it has no port number.
 fn port(given: &SlicePort) -> Option<EndpointPort> {
     let protocol = given.protocol.clone().filter(|protocol| !protocol.is_empty());
     Some(EndpointPort {
@@ -65,12 +67,12 @@ fn port(given: &SlicePort) -> Option<EndpointPort> {
     })
 }
 
-/// The part of a record that no slice gives.
+/// Returns the endpoints that do not come from a slice.
 pub fn own(record: &Endpoints) -> impl Iterator<Item = &Endpoint> {
     record.endpoints.iter().filter(|endpoint| endpoint.slice.is_empty())
 }
 
-/// A record of that part, and what slices give.
+/// Returns `record` with its endpoints from slices replaced by `slice_endpoints`.
 #[must_use]
 pub fn joined(record: Endpoints, given: Vec<Endpoint>) -> Endpoints {
     let mut endpoints = record.endpoints;
@@ -79,7 +81,7 @@ pub fn joined(record: Endpoints, given: Vec<Endpoint>) -> Endpoints {
     Endpoints { endpoints, ..record }
 }
 
-/// An address and one of its ports; no port, if it has none.
+/// An address with the name, number and protocol of one of its ports, or with `None` if it has no ports.
 type Place<'a> = (&'a str, Option<(&'a str, i32, &'a str)>);
 
 fn places(endpoint: &Endpoint) -> impl Iterator<Item = Place<'_>> {
@@ -93,8 +95,10 @@ fn place(port: &EndpointPort) -> (&str, i32, &str) {
     (port.name.as_str(), port.port, port.protocol.as_str())
 }
 
-/// The record that a client means who writes it by hand: it knows no tags, so whatever slices give and the record had not of its
-/// own is taken to be the slices'.
+/// Merges an Endpoints object that a client wrote with the endpoints from slices.
+///
+/// Clients do not see slice tags. An address and port that a slice provides is therefore attributed to the slice,
+/// unless it was already among the own endpoints of `old`.
 #[must_use]
 pub fn written(record: Endpoints, old: Option<&Endpoints>, given: Vec<Endpoint>) -> Endpoints {
     let had: BTreeSet<Place<'_>> = old.into_iter().flat_map(own).flat_map(places).collect();
@@ -105,7 +109,8 @@ pub fn written(record: Endpoints, old: Option<&Endpoints>, given: Vec<Endpoint>)
         let ports: Vec<EndpointPort> = endpoint.ports.iter().filter(|port| !is_slices(Some(port))).cloned().collect();
         let is_own = if endpoint.ports.is_empty() { !is_slices(None) } else { !ports.is_empty() };
         let one = Endpoint { ports, ..endpoint.clone() };
-        // What both give is read twice, and is its own once.
+        // An endpoint that is both an own endpoint and in a slice is read, and so written back, twice. Keep one own
+        // copy.
         let twice = places(&one).any(|place| had.contains(&place)) && endpoints.contains(&one);
         if is_own && !twice {
             endpoints.push(one);
@@ -113,7 +118,7 @@ pub fn written(record: Endpoints, old: Option<&Endpoints>, given: Vec<Endpoint>)
     }
     let written = Endpoints { endpoints, derived: false, from_slices: false, ip_families: Vec::new(), ..record };
     let written = joined(written, given);
-    // Nobody wrote anything: it stays the slices'.
+    // If the client changed nothing, the object remains generated from slices.
     match old {
         Some(old) if old.from_slices && (Endpoints { from_slices: true, ..written.clone() }) == *old => old.clone(),
         _ => written,

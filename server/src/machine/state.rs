@@ -1,8 +1,8 @@
-//! The cluster as a value: objects, leases, members, dedupe sessions, and what is indexed over them. Persistent maps:
-//! a clone costs O(1), a change O(log n).
+//! The cluster [`State`]: objects, leases, members, access records, dedupe sessions and their indexes. It consists of
+//! persistent maps, so cloning is O(1) and a change is O(log n).
 //!
-//! INVARIANT: pools, indexes and digest are functions of the records. This file reads; `state/change.rs` is the only one
-//! that changes, and keeps them so. Nothing here decides anything.
+//! Invariant: the pools, indexes and digest are functions of the records. This file contains only queries. All
+//! mutations are in `state/change.rs`, which maintains the invariant. Neither contains command logic.
 
 mod change;
 mod hosts;
@@ -28,45 +28,48 @@ use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Tag of the meta record in the digest.
+/// The tag of the meta record in the digest.
 const DIGEST_META: u8 = 5;
 
-/// Identity and ranges of a cluster, fixed by its first entry.
+/// The ID and ranges of a cluster, fixed when it is initialized.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Random name of the cluster; empty = not initialised yet.
+    /// The randomly generated cluster ID. Empty until the cluster is initialized.
     pub cluster_id: String,
-    /// Ranges of ClusterIPs, as text ([`super::ranges::Cidrs`]).
+    /// The ClusterIP ranges, in the format of [`super::ranges::Cidrs`].
     pub service_cidr: String,
-    /// First and last NodePort, inclusive.
+    /// The first and last NodePort, inclusive.
     pub node_ports: (u16, u16),
 }
 
-/// When a dedupe session was used last, and what it forgot.
+/// A dedupe session without its cached outcomes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct SessionHeader {
+    /// The value of [`State::applied_entries`] at the session's last write.
     pub last_used: u64,
+    /// The highest sequence number whose outcome was evicted.
     pub forgotten: u64,
 }
 
-/// Everything that the servers of a cluster agree on.
+/// The replicated state of a cluster.
 #[derive(Clone, Debug)]
 pub struct State {
     revision: u64,
     at_ms: u64,
     applied_entries: u64,
     machine_version: u32,
+    /// The highest revision among the outcomes of evicted sessions.
     pub(super) dedupe_floor: u64,
     settings: Arc<Settings>,
     members: Map<u64, Member>,
     retired_members: Map<u64, ()>,
     leases: Map<String, LeaseEpoch>,
-    /// Those of the kinds that are kept decoded ([`is_kept_whole`]).
+    /// Objects of the kinds that are stored decoded. See [`is_stored_decoded`].
     whole: Map<Key, ObjectRef>,
-    /// All others.
+    /// All other objects.
     packed: Map<Key, Packed>,
     decoded: Arc<Decoded>,
-    /// Encoded bytes of all objects.
+    /// The total encoded size of all objects, in bytes.
     bytes: u64,
     access: Map<String, Arc<AccessRecord>>,
     sessions: Map<String, SessionHeader>,
@@ -78,17 +81,17 @@ pub struct State {
     pods_by_address: Map<(IpAddr, Key), ()>,
     services_by_selector: Map<SelectorPair, ()>,
     services_by_address: Map<(IpAddr, Key), ()>,
-    /// Every hand-written slice; the service is empty where it has none.
+    /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
     slices_by_service: Map<SlicePlace, ()>,
     reservations: Reservations,
     addresses: Ranges,
     node_ports: Pool,
 }
 
-/// Namespace, the first key and value of a selector, name of the service.
+/// An index key: namespace, first selector label, its value, and Service name.
 type SelectorPair = (String, String, String, String);
 
-/// Namespace, service, name of a slice.
+/// An index key: namespace, Service name and EndpointSlice name.
 type SlicePlace = (String, String, String);
 
 impl Default for State {
@@ -124,51 +127,51 @@ impl Default for State {
     }
 }
 
-/// Reading.
+/// Public queries.
 impl State {
-    /// Revision of the newest change; 0 = none yet.
+    /// Returns the revision of the latest change, or 0 if there is none.
     #[must_use]
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Time of the newest entry, milliseconds since the epoch; never goes back.
+    /// Returns the latest entry timestamp, in milliseconds since the Unix epoch. It never decreases.
     #[must_use]
     pub fn at_ms(&self) -> u64 {
         self.at_ms
     }
 
-    /// Entries applied: the clock of dedupe eviction and lease epochs.
+    /// Returns the number of applied entries, which serves as the logical clock for session eviction and lease epochs.
     #[must_use]
     pub fn applied_entries(&self) -> u64 {
         self.applied_entries
     }
 
-    /// Version of the rules in force. Above [`super::MACHINE_VERSION`] this program must not go on.
+    /// Returns the active machine version. A server must stop if this exceeds [`super::MACHINE_VERSION`].
     #[must_use]
     pub fn machine_version(&self) -> u32 {
         self.machine_version
     }
 
-    /// The cluster's identity and ranges.
+    /// Returns the cluster's ID and ranges.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// How many objects there are.
+    /// Returns the number of objects.
     #[must_use]
     pub fn count(&self) -> usize {
         self.whole.size() + self.packed.size()
     }
 
-    /// Encoded bytes of all objects.
+    /// Returns the total encoded size of all objects, in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// An object.
+    /// Returns an object, decoding it if it is stored encoded and not cached.
     #[must_use]
     pub fn get(&self, key: &Key) -> Option<ObjectRef> {
         match is_kept_whole(key.kind) {
@@ -177,25 +180,25 @@ impl State {
         }
     }
 
-    /// A node or a namespace.
+    /// Returns a reference to a Node or Namespace. Must not be called for other kinds, which are stored encoded.
     #[must_use]
     pub fn peek(&self, key: &Key) -> Option<&ObjectRef> {
         debug_assert!(is_kept_whole(key.kind), "{key} is not kept decoded");
         self.whole.get(key)
     }
 
-    /// The encoding of an object, if it is kept so.
+    /// Returns an encoded object, or `None` if it does not exist or is stored decoded.
     #[must_use]
     pub fn packed(&self, key: &Key) -> Option<&Packed> {
         self.packed.get(key)
     }
 
-    /// An object as it is kept.
+    /// Returns an object in its stored form.
     pub(super) fn held(&self, key: &Key) -> Option<Held<'_>> {
         self.whole.get(key).map(Held::Whole).or_else(|| self.packed(key).map(Held::Packed))
     }
 
-    /// The object of an encoding, which mostly is the newest of its key.
+    /// Decodes `encoded`. Uses the decode cache if it is the current version of the object `key`, as it usually is.
     #[must_use]
     pub fn decoded(&self, key: Option<&ObjectKey>, encoded: &Bytes) -> ObjectRef {
         let newest = key.map(Key::from_wire).and_then(|key| self.packed(&key));
@@ -205,18 +208,18 @@ impl State {
         }
     }
 
-    /// There is an object of this key.
+    /// Returns true if the object exists.
     #[must_use]
     pub fn has(&self, key: &Key) -> bool {
         self.whole.contains_key(key) || self.packed.contains_key(key)
     }
 
-    /// Objects of a kind, ordered by namespace and name; an empty namespace means all.
+    /// Returns the objects of a kind, ordered by namespace and name. An empty `namespace` selects all namespaces.
     pub fn list<'a>(&'a self, kind: Kind, namespace: &str) -> impl Iterator<Item = ObjectRef> + 'a {
         self.held_after(kind, namespace, None).map(|(_, held)| held.object())
     }
 
-    /// The same after a key, not decoded yet.
+    /// Like [`Self::list`], but starts after the key `after` and returns the objects in their stored form.
     pub fn held_after<'a>(
         &'a self,
         kind: Kind,
@@ -228,19 +231,20 @@ impl State {
         range(&self.whole, place).map(|(key, object)| (key, Held::Whole(object))).chain(packed)
     }
 
-    /// All nodes.
+    /// Returns all nodes, ordered by name.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> + '_ {
         range(&self.whole, (Kind::Node, "", None)).filter_map(|(_, object)| object.as_node())
     }
 
-    /// How many objects of a kind there are.
+    /// Returns the number of objects of a kind.
     #[must_use]
     pub fn count_of(&self, kind: Kind) -> usize {
         let place = (kind, "", None);
         range(&self.whole, place).count() + range(&self.packed, place).count()
     }
 
-    /// The pods that a service's selector matches, and maybe some more. The others aren't decoded.
+    /// Returns a superset of the pods that match a Service's selector. Pods that cannot match are skipped without being
+    /// decoded.
     pub(super) fn pods_for(&self, service: &Service) -> Vec<ObjectRef> {
         let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
         let selector = service.spec.iter().flat_map(|spec| &spec.selector);
@@ -249,7 +253,7 @@ impl State {
         pods.filter(|pod| pod.may_have(&texts)).map(|pod| pod.object()).collect()
     }
 
-    /// Pods bound to a node, whether or not that node exists.
+    /// Returns the pods that are bound to a node, whether or not that node exists.
     pub fn pods_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = ObjectRef> + 'a {
         let node = node.to_owned();
         let start = (node.clone(), Key::new(Kind::Unspecified, "", ""));
@@ -259,7 +263,7 @@ impl State {
             .filter_map(|((_, key), ())| self.get(key))
     }
 
-    /// The service that holds a ClusterIP.
+    /// Returns the key of the Service that holds a ClusterIP.
     #[must_use]
     pub fn service_at(&self, address: IpAddr) -> Option<&Key> {
         let first = (address, Key::new(Kind::Unspecified, "", ""));
@@ -267,72 +271,73 @@ impl State {
         (*at == address).then_some(service)
     }
 
-    /// The servers, by id.
+    /// Returns all members, ordered by ID.
     pub fn members(&self) -> impl Iterator<Item = &Member> + '_ {
         self.members.values()
     }
 
-    /// A server.
+    /// Returns the member with this ID.
     #[must_use]
     pub fn member(&self, id: u64) -> Option<&Member> {
         self.members.get(&id)
     }
 
-    /// The member of this id left for good.
+    /// Returns true if the member with this ID was removed. Retired IDs are never reused.
     #[must_use]
     pub fn is_retired(&self, member: u64) -> bool {
         self.retired_members.contains_key(&member)
     }
 
-    /// Node leases, by node.
+    /// Returns all node leases, ordered by node name.
     pub fn leases(&self) -> impl Iterator<Item = LeaseEpoch> + '_ {
         self.leases.values().cloned()
     }
 
-    /// The lease of a node; `None` = its agent was never heard.
+    /// Returns a node's lease, or `None` if its agent has not connected since the Node was created.
     #[must_use]
     pub fn lease(&self, node: &str) -> Option<&LeaseEpoch> {
         self.leases.get(node)
     }
 
-    /// No lease was written between another state and this one. O(1).
+    /// Returns true if no lease was written between `other` and this state. O(1).
     #[must_use]
     pub fn has_leases_of(&self, other: &Self) -> bool {
         self.leases.ptr_eq(&other.leases)
     }
 
-    /// The node has a lease that isn't expired.
+    /// Returns true if the node has an unexpired lease.
     #[must_use]
     pub fn is_live(&self, node: &str) -> bool {
         self.lease(node).is_some_and(|lease| !lease.expired)
     }
 
-    /// What decides who may do what: the records whose keys begin so.
+    /// Returns the access records whose keys start with `prefix`.
     pub fn access<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a String, &'a Arc<AccessRecord>)> + 'a {
         let prefix = prefix.to_owned();
         self.access.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix))
     }
 
-    /// One of them.
+    /// Returns the access record with this key.
     #[must_use]
     pub fn access_record(&self, key: &str) -> Option<&Arc<AccessRecord>> {
         self.access.get(key)
     }
 
-    /// A client's dedupe session without its writes, as stored.
+    /// Returns the storage record of a client's dedupe session, without its writes.
     #[must_use]
     pub fn session(&self, client: &str) -> Option<Session> {
         self.sessions.get(client).map(|header| session_record(client, *header))
     }
 
-    /// One remembered outcome, as stored.
+    /// Returns the storage record of one cached outcome.
     #[must_use]
     pub fn session_write(&self, client: &str, sequence: u64) -> Option<SessionWrite> {
         let outcome = self.remembered(client, sequence)?;
         Some(SessionWrite { sequence, outcome: Some((**outcome).clone()) })
     }
 
-    /// Everything that is no object, lease or session. `compacted` is the window's (`Snapshot::meta`): 0 here.
+    /// Returns the meta record: everything except objects, leases, sessions and access records. Its `compacted` field
+    /// is 0; `Snapshot::meta` sets it from the history.
     #[must_use]
     pub fn meta(&self) -> StateMeta {
         StateMeta {
@@ -352,7 +357,8 @@ impl State {
         }
     }
 
-    /// Digest of all records as 64 hex digits; equal on servers that applied the same entries. O(members).
+    /// Returns the digest of all records as 64 hex digits. It is equal on servers that applied the same entries.
+    /// O(members).
     #[must_use]
     pub fn digest_hex(&self) -> String {
         let mut digest = self.digest;
@@ -360,28 +366,28 @@ impl State {
         digest.to_hex()
     }
 
-    /// Free and taken ClusterIPs.
+    /// Returns the ClusterIP pools.
     #[must_use]
     pub fn addresses(&self) -> &Ranges {
         &self.addresses
     }
 
-    /// How many address families the cluster has.
+    /// Returns whether the cluster is single-stack or dual-stack.
     #[must_use]
     pub fn stack(&self) -> Stack {
         self.addresses.stack()
     }
 
-    /// Free and taken NodePorts.
+    /// Returns the NodePort pool.
     #[must_use]
     pub fn node_ports(&self) -> &Pool {
         &self.node_ports
     }
 }
 
-/// Indexes, for the machine's own use.
+/// Queries for use within the state machine.
 impl State {
-    /// Services that select a pod with these labels, by name.
+    /// Returns the names of the Services that select `pod`.
     pub(super) fn services_selecting(&self, pod: &Pod) -> BTreeSet<String> {
         let Some(metadata) = &pod.metadata else {
             return BTreeSet::new();
@@ -402,7 +408,7 @@ impl State {
         found
     }
 
-    /// The pods that say they have an address (see [`derive::claimed_addresses`]).
+    /// Returns the pods that claim `address`. See [`derive::claimed_addresses`].
     pub(super) fn pods_with_address(&self, address: IpAddr) -> impl Iterator<Item = ObjectRef> + '_ {
         let start = (address, Key::new(Kind::Unspecified, "", ""));
         self.pods_by_address
@@ -411,12 +417,12 @@ impl State {
             .filter_map(|((_, key), ())| self.get(key))
     }
 
-    /// The hand-written slices of a service, by name.
+    /// Returns the client-written EndpointSlices of a Service, ordered by name.
     pub(super) fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = ObjectRef> + use<'_> {
         self.slice_keys_of(namespace, service).filter_map(|key| self.get(&key))
     }
 
-    /// Their keys.
+    /// Returns the keys of a Service's client-written EndpointSlices, ordered by name.
     pub(super) fn slice_keys_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = Key> + use<'_> {
         let first: SlicePlace = (namespace.to_owned(), service.to_owned(), String::new());
         let found = self.slices_by_service.range(first.clone()..);
@@ -424,12 +430,12 @@ impl State {
         found.map(|((namespace, _, name), ())| Key::new(Kind::EndpointSlice, namespace, name))
     }
 
-    /// How many slices were written.
+    /// Returns the number of client-written EndpointSlices.
     pub(super) fn slice_count(&self) -> usize {
         self.slices_by_service.size()
     }
 
-    /// No object is in this namespace.
+    /// Returns true if the namespace contains no objects.
     pub(super) fn is_empty_namespace(&self, namespace: &str) -> bool {
         let namespaced = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced());
         namespaced.into_iter().all(|kind| {
@@ -450,12 +456,12 @@ impl State {
         self.sessions.size()
     }
 
-    /// The client whose session was used longest ago.
+    /// Returns the client with the least recently used session.
     pub(super) fn oldest_session(&self) -> Option<String> {
         self.session_order.first().map(|((_, client), ())| client.clone())
     }
 
-    /// Remembered writes of a client, by sequence.
+    /// Returns a client's cached outcomes, ordered by sequence number.
     pub(super) fn writes_of<'a>(&'a self, client: &str) -> impl Iterator<Item = (u64, &'a Arc<Outcome>)> + 'a {
         let client = client.to_owned();
         self.session_writes
@@ -472,13 +478,14 @@ impl State {
         self.whole.values().cloned().chain(self.packed.values().map(Packed::object))
     }
 
-    /// The same, encoded.
+    /// Returns all objects in encoded form.
     pub(super) fn encoded_objects(&self) -> impl Iterator<Item = Packed> + '_ {
         self.whole.values().map(|object| Packed::new(object)).chain(self.packed.values().cloned())
     }
 }
 
-/// What a map has of a kind and a namespace (empty: all), after a key.
+/// Returns the entries of `map` that have a given kind and namespace and come after a key. An empty namespace selects
+/// all namespaces.
 fn range<'a, T>(
     map: &'a Map<Key, T>,
     (kind, namespace, after): (Kind, &str, Option<&Key>),
@@ -496,7 +503,7 @@ fn range<'a, T>(
 #[cfg(test)]
 mod tests {
     impl super::State {
-        /// Everything indexed, to compare a rebuilt state's.
+        /// Lists all index entries, for comparison with a rebuilt state.
         pub(in crate::machine) fn indexes(&self) -> Vec<String> {
             let pods = self.pods_by_node.keys().map(|at| format!("{at:?}"));
             let addresses = self.pods_by_address.keys().map(|at| format!("{at:?}"));

@@ -1,41 +1,44 @@
-//! The machine version: which rules all members execute. It rises by a logged command only, once every member's program
-//! knows the newer rules; until then what needs them is refused, by members of either version alike.
+//! The machine version, which selects the state machine rules that all members apply.
 //!
-//! INVARIANT: a member of an older program never meets a command, or a field of a record, that it doesn't know. One that
-//! met it could only stop: to skip it, or to drop the field, would make its state another one.
+//! It is raised only by a log entry, once every member's binary supports the new version. Until then, members of either
+//! version reject the commands that require it.
+//!
+//! Invariant: a member that runs an older binary never encounters an unknown command or record field. It would have to
+//! stop if it did, because skipping the command or dropping the field would make its state diverge.
 
 use crate::machine::access;
 use crate::machine::ranges::Cidrs;
 use fairlead_proto::internal::v1::{InitCluster, command};
 use fairlead_proto::v1::{Endpoints, Object};
 
-/// The newest machine version that this program executes. A member whose state says a newer one
-/// (`State::machine_version`) can't know what its entries mean and must stop.
+/// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
+/// interpret the log and must stop.
 pub const MACHINE_VERSION: u32 = 9;
 
-/// The version from which hosts' networks count: reports are stored, allocation avoids the networks and addresses of hosts,
-/// pods follow their node's address, a port's `hostIP` selects its `hostPort`, and host ports can be dual-stack.
+/// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
+/// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
+/// host ports can be dual-stack.
 pub const HOST_NETWORKS: u32 = 9;
 
-/// The machine version that a command needs. A new command, or a new field in one, requires raising [`MACHINE_VERSION`]
-/// and a case here.
+/// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
+/// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
 pub fn needed(command: &command::Kind) -> u32 {
     match command {
         command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS,
         command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => HOST_NETWORKS,
-        // Older programs know one range of pods only.
+        // Older binaries support only one pod CIDR per node.
         command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
-        // Older programs know one range only.
+        // Older binaries support only one Service CIDR.
         command::Kind::InitCluster(init) if is_dual_stack(init) => 6,
-        // Slices are objects, and records say what they give.
+        // Version 5 added EndpointSlice objects and the slice fields of Endpoints.
         command::Kind::Put(put) if put.object.as_deref().is_some_and(has_slices) => 5,
-        // Bearer tokens of users are records of a sort of their own.
+        // Version 5 also added user bearer tokens as a kind of access record.
         command::Kind::PutAccess(put) if access::is_user_token(put) => 5,
-        // Events are objects.
+        // Version 4 added Event objects.
         command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| it.as_event().is_some()) => 4,
-        // Owners of fields are kept with an object.
+        // Version 3 added `managedFields`.
         command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| !it.metadata().managed_fields.is_empty()) => 3,
         command::Kind::SetDrained(_) => 2,
         command::Kind::Put(_)
@@ -67,7 +70,9 @@ fn has_slices(object: &Object) -> bool {
     object.as_slice().is_some() || object.as_endpoints().is_some_and(tells)
 }
 
-/// What all members can execute, of what each says of itself (0 = 1); `None` = somebody did not answer.
+/// Returns the highest machine version that all members support, given the version that each reports.
+///
+/// A reported 0 counts as 1. Returns `None` if a member did not respond or there are no members.
 #[must_use]
 pub fn common(members: impl IntoIterator<Item = Option<u32>>) -> Option<u32> {
     members.into_iter().try_fold(u32::MAX, |least, one| Some(least.min(one?.max(1)))).filter(|least| *least != u32::MAX)
@@ -81,7 +86,7 @@ mod tests {
     use fairlead_proto::internal::v1::{Member, SetDrained, SetMachineVersion, SetMember};
 
     #[test]
-    fn a_newer_command_is_refused_until_the_version_has_risen() {
+    fn rejects_newer_command_until_version_is_raised() {
         let mut world = World::new();
         let member = Member { id: 1, name: "a".into(), ..Member::default() };
         world.run(command::Kind::SetMember(SetMember { member: Some(member.clone()), join: false }));
@@ -90,20 +95,20 @@ mod tests {
         let refused = world.run(drain()).outcome.rejection.unwrap();
         assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
         assert!(refused.message.contains("version 2"), "{refused:?}");
-        assert_ne!(world.snapshot.state.digest_hex(), digest, "entries are counted");
+        assert_ne!(world.snapshot.state.digest_hex(), digest, "a rejected entry is still counted");
         assert!(world.snapshot.state.members().all(|member| !member.drained));
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 2 }));
         assert_eq!(world.run(drain()).outcome.rejection, None);
-        // It stays, whatever the member tells of itself.
+        // SetMember does not reset the drained flag.
         world.run(command::Kind::SetMember(SetMember { member: Some(member), join: false }));
         assert!(world.snapshot.state.members().all(|member| member.drained));
-        // A version never falls.
+        // The version never decreases.
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 1 }));
         assert_eq!(world.snapshot.state.machine_version(), 2);
     }
 
     #[test]
-    fn owners_of_fields_are_kept_once_every_member_knows_them() {
+    fn managed_fields_require_version_3() {
         use crate::machine::tests::{put_with, service};
         let mut world = World::new();
         let owned = || {
@@ -119,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_stored_once_every_member_knows_them() {
+    fn events_require_version_4() {
         let mut world = World::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 3 }));
         let event = || crate::machine::tests::put_with(crate::machine::tests::event("a").into(), None);
@@ -129,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_are_stored_once_every_member_knows_them() {
+    fn slices_require_version_5() {
         use crate::machine::tests::{put_with, slice};
         let mut world = World::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
@@ -140,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_of_users_are_stored_once_every_member_knows_them() {
+    fn user_tokens_require_version_5() {
         let mut world = World::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
         let token = || crate::machine::tests::put_user_token("0123456789");
@@ -152,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dual_stack_cluster_is_founded_once_every_member_knows_such() {
+    fn dual_stack_init_requires_version_6() {
         let init = |service_cidr: &str| {
             command::Kind::InitCluster(InitCluster {
                 cluster_id: "cluster".into(),
@@ -173,9 +178,9 @@ mod tests {
     }
 
     #[test]
-    fn all_members_can_execute_what_the_oldest_can() {
+    fn common_version_is_lowest_reported() {
         assert_eq!(common([Some(2), Some(3), Some(2)]), Some(2));
-        assert_eq!(common([Some(2), Some(0)]), Some(1), "one that says nothing is of the first");
+        assert_eq!(common([Some(2), Some(0)]), Some(1), "0 counts as version 1");
         assert_eq!(common([Some(2), None]), None);
         assert_eq!(common([]), None);
     }

@@ -1,13 +1,14 @@
-//! A persistent queue whose items have consecutive numbers: a clone costs O(1). Pure. Items lie in chunks, so that the tree above
-//! them is small and seldom changes its shape.
+//! A persistent queue whose items have consecutive indexes. Cloning is O(1).
+//!
+//! Items are stored in chunks, which keeps the underlying tree small and makes rebalancing rare.
 
 use rpds::RedBlackTreeMapSync;
 use std::ops::Range;
 
-/// Items of a chunk: what the first change after a clone copies.
+/// The number of items per chunk. The first write to a chunk after a clone copies the whole chunk.
 const CHUNK: u64 = 32;
 
-/// Items by their numbers, without a gap.
+/// A queue of items with consecutive `u64` indexes.
 #[derive(Clone, Debug)]
 pub(super) struct Dense<T> {
     chunks: RedBlackTreeMapSync<u64, [Option<T>; CHUNK as usize]>,
@@ -21,7 +22,7 @@ impl<T> Default for Dense<T> {
 }
 
 impl<T: Clone> Dense<T> {
-    /// The numbers that it has.
+    /// Returns the range of indexes in the queue.
     pub(super) fn numbers(&self) -> Range<u64> {
         self.numbers.clone()
     }
@@ -30,17 +31,17 @@ impl<T: Clone> Dense<T> {
         self.chunks.get(&(number / CHUNK))?[place(number)].as_ref()
     }
 
-    /// The items from a number on.
+    /// Returns the items and their indexes, starting at `index`.
     pub(super) fn from(&self, number: u64) -> impl Iterator<Item = (u64, &T)> {
         (number.max(self.numbers.start)..self.numbers.end).filter_map(|number| Some((number, self.get(number)?)))
     }
 
-    /// Replaces an item, or adds the next one. The first may have any number.
+    /// Replaces an item or appends the next one. The first item of an empty queue may have any index.
     pub(super) fn put(&mut self, number: u64, item: T) {
         if self.numbers.is_empty() {
             *self = Self { numbers: number..number, ..Self::default() };
         }
-        debug_assert!((self.numbers.start..=self.numbers.end).contains(&number), "a gap before {number}");
+        debug_assert!((self.numbers.start..=self.numbers.end).contains(&number), "index {number} would leave a gap");
         self.numbers.end = self.numbers.end.max(number.saturating_add(1));
         if let Some(chunk) = self.chunks.get_mut(&(number / CHUNK)) {
             chunk[place(number)] = Some(item);
@@ -51,7 +52,7 @@ impl<T: Clone> Dense<T> {
         }
     }
 
-    /// Takes the first item out.
+    /// Removes and returns the first item and its index.
     pub(super) fn pop(&mut self) -> Option<(u64, T)> {
         let number = self.numbers.next()?;
         let item = self.chunks.get_mut(&(number / CHUNK))?[place(number)].take()?;
@@ -74,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_an_ordered_map_whose_clones_stay_as_they_were(
+        fn matches_ordered_map_and_clones_are_independent(
             first in 0_u64..100,
             steps in proptest::collection::vec((0_usize..70, 0..70), 0..10),
         ) {

@@ -1,8 +1,10 @@
-//! What happened to objects, as the event window tells it: for people, and as Kubernetes' Events. Pure.
+//! Pure functions that describe the changes in the history, both as readable messages and as Kubernetes Events.
 //!
-//! Laws: a change is told in the same words on every server, for it is a function of the change alone; each has at most one Event,
-//! whose `resourceVersion` is the change's revision and whose name ends with it. What clients tell (objects of kind Event)
-//! is told as they said it, and makes no Event of its own.
+//! Invariants:
+//! - A description depends only on the change, so it is the same on every server.
+//! - A change has at most one Event. Its `resourceVersion` is the change's revision, and its name ends with that
+//!   revision.
+//! - An Event object that a client wrote is reported as written, and generates no further Event.
 
 use crate::machine::{Change, Snapshot};
 use crate::write::rfc3339;
@@ -10,10 +12,10 @@ use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Event, HistoryEvent, Kind, Object, ObjectMeta, ObjectReference};
 use std::sync::Arc;
 
-/// Who tells: `source.component` and `reportingComponent`.
+/// The value of `source.component` and `reportingComponent` in generated Events.
 const TELLER: &str = "fairlead-server";
 
-/// A change in words.
+/// Returns a human-readable description of a change.
 #[must_use]
 pub fn told(change: &Change) -> Option<HistoryEvent> {
     if change.key.kind == Kind::Event {
@@ -49,7 +51,7 @@ pub fn told(change: &Change) -> Option<HistoryEvent> {
     })
 }
 
-/// What a client told, when it did.
+/// Describes a write of a client's Event, using its own reason and message and the time of the write.
 fn told_by_client(change: &Change) -> Option<HistoryEvent> {
     let event = change.new.as_ref()?.as_event()?;
     let about = event.involved_object.clone().unwrap_or_default();
@@ -92,7 +94,7 @@ fn ready(object: &Object) -> Condition {
     conditions.and_then(|all| all.iter().find(|one| one.r#type == "Ready").cloned()).unwrap_or_default()
 }
 
-/// A change as an Event; `None` for changes of Events themselves.
+/// Returns the Event generated for a change, or `None` if the changed object is itself an Event.
 #[must_use]
 pub fn event(change: &Change) -> Option<ObjectRef> {
     if change.key.kind == Kind::Event {
@@ -132,20 +134,21 @@ pub fn event(change: &Change) -> Option<ObjectRef> {
     Some(Arc::new(event.into()))
 }
 
-/// The key of a change's Event: what happens to objects without a namespace is told in the default one, as in Kubernetes.
+/// Returns the key of a change's Event. As in Kubernetes, Events of cluster-scoped objects are in the default
+/// namespace.
 fn key(change: &Change) -> Key {
     let namespace = Some(change.key.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let name = format!("{}.{:016x}", change.key.name, change.revision);
     Key::new(Kind::Event, namespace.unwrap_or(DEFAULT_NAMESPACE), name)
 }
 
-/// The Events of the window, oldest first, up to a revision.
+/// Returns the Events generated from the history, oldest first, up to and including revision `until`.
 pub fn events(snapshot: &Snapshot, until: u64) -> impl Iterator<Item = ObjectRef> + '_ {
     let changes = snapshot.history.after(snapshot.history.compacted()).into_iter().flatten();
     changes.take_while(move |change| change.revision <= until).filter_map(|change| event(&change))
 }
 
-/// The Event of this key, if it is one of the window's.
+/// Returns the generated Event with this key, if its change is still in the history.
 #[must_use]
 pub fn named(snapshot: &Snapshot, of: &Key) -> Option<ObjectRef> {
     let revision = u64::from_str_radix(of.name.rsplit_once('.')?.1, 16).ok()?;
@@ -171,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_an_event_that_lists_watches_and_gets_agree_on() {
+    fn list_watch_and_get_return_same_events() {
         let mut world = World::newest();
         let from = world.snapshot.state.revision();
         world.run(put_with(service("web").into(), None));
@@ -193,19 +196,19 @@ mod tests {
     }
 
     #[test]
-    fn what_clients_tell_stands_beside_it_and_is_no_news_of_its_own() {
+    fn client_events_are_listed_and_generate_no_event() {
         let mut world = World::newest();
         world.run(put_with(service("web").into(), None));
         world.run(put_with(event_of("web.1").into(), None));
         let listed = list(&world.snapshot, "default", "involvedObject.name=web,reason!=EndpointsChanged");
-        assert_eq!(reasons(&listed), ["Created", "Created", "Probed"], "of the service, of its endpoints, of a client");
+        assert_eq!(reasons(&listed), ["Created", "Created", "Probed"], "expected one Event each for the Service, its Endpoints and the client");
         let last = world.snapshot.history.after(world.snapshot.state.revision() - 1).unwrap().next().unwrap();
         let words = told(&last).unwrap();
         assert_eq!((words.reason.as_str(), words.key.unwrap().name.as_str()), ("Probed", "web"));
     }
 
     #[test]
-    fn pages_of_events_hold_each_once() {
+    fn pagination_returns_each_event_once() {
         let mut world = World::newest();
         for number in 0..7 {
             world.run(put_with(pod(&format!("p{number}"), "x", "").into(), None));
@@ -222,7 +225,7 @@ mod tests {
             if token.is_empty() {
                 break;
             }
-            // What happens meanwhile is not of this list.
+            // Changes made between pages must not appear in the list.
             world.run(put_with(pod(&format!("late{}", paged.len()), "x", "").into(), None));
         }
         assert_eq!(paged, all);

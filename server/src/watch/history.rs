@@ -1,10 +1,13 @@
-//! The window of recent events: what a watcher can resume from and a delta is made of. Pure and persistent: a clone
-//! costs O(1) and it is the same on every server, as it is a function of the log.
+//! The history of recent changes (the event window), from which watches resume and deltas are computed.
 //!
-//! INVARIANT: it holds every event after `compacted()`, each revision once; at most [`WINDOW`] events and, but for the
-//! newest, [`WINDOW_BYTES`] of encoded objects. Storage keeps the same events, written in the batch that made them.
+//! It is a persistent data structure, so cloning is O(1). It depends only on the log, so it is the same on every
+//! server.
 //!
-//! Events are kept encoded, which takes a fifth of the memory; the [`RECENT`] ones as they came, too.
+//! Invariant: the history holds exactly one event for every revision after [`History::compacted`]. It holds at most
+//! [`MAX_HISTORY_EVENTS`] events and, unless only the newest event remains, at most [`MAX_HISTORY_BYTES`] of encoded
+//! objects. Storage holds the same events, each written in the same batch as its change.
+//!
+//! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
 
 use crate::machine::{Change, Encoded, Packed, encode_event, is_kept_whole};
 use crate::watch::dense::Dense;
@@ -15,24 +18,26 @@ use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Events kept.
+/// Maximum number of events in the history.
 pub const WINDOW: u64 = 16_384;
-/// Encoded bytes of objects kept: large endpoints records would else fill the memory long before [`WINDOW`] does.
+/// Maximum encoded size of the objects in the history, in bytes. Without it, large Endpoints objects could exhaust the
+/// memory long before [`MAX_HISTORY_EVENTS`] is reached.
 pub const WINDOW_BYTES: usize = 256 << 20;
-/// Events that are not decoded for each who reads them: watchers and nodes that keep up are thousands, and read the last few.
+/// The number of newest events that are cached decoded. Thousands of up-to-date watchers and nodes read these, and
+/// would otherwise each decode them.
 const RECENT: u64 = 1_024;
 
-/// The recent events of a cluster, in the order of their revisions.
+/// The recent changes of a cluster, in revision order.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     events: Dense<Arc<Event>>,
     compacted: u64,
     bytes: usize,
-    /// Namespaces that ended within the window, with the revision of the last time.
+    /// The revision of the latest deletion of each namespace that was deleted within the history.
     ended: RedBlackTreeMapSync<String, u64>,
 }
 
-/// One event, encoded. The old state of an object is the new one of an earlier event, and held once.
+/// One encoded change. `old` shares its allocation with `new` of the object's previous event.
 #[derive(Debug)]
 struct Event {
     at_ms: u64,
@@ -40,7 +45,7 @@ struct Event {
     old: Option<Packed>,
     new: Option<Packed>,
     by: Arc<str>,
-    /// As it came, as long as it is recent.
+    /// The decoded change, while it is among the newest [`DECODED_EVENTS`].
     recent: Mutex<Option<Arc<Change>>>,
 }
 
@@ -55,7 +60,7 @@ impl Event {
         })
     }
 
-    /// The object before it.
+    /// Returns the object as it was before this event.
     fn before(&self) -> Option<ObjectRef> {
         match &*self.recent.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(change) => change.old.clone(),
@@ -63,53 +68,55 @@ impl Event {
         }
     }
 
-    /// A namespace is gone.
+    /// Returns true if this event deleted a namespace.
     fn is_end(&self) -> bool {
         self.key.kind == Kind::Namespace && self.new.is_none()
     }
 
-    /// Bytes that it adds to the window.
+    /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
     fn cost(&self) -> usize {
         self.new.as_ref().or(self.old.as_ref()).map_or(0, |packed| packed.bytes().len())
     }
 }
 
-/// The asked-for events are gone; the caller must read the state anew.
+/// The requested events are no longer in the history. The caller must read the full state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("events up to revision {oldest} are compacted")]
+#[error("events up to revision {oldest} have been compacted")]
 pub struct Compacted {
-    /// The smallest revision that can be resumed after.
+    /// The oldest revision from which a watch can resume.
     pub oldest: u64,
 }
 
-/// Why stored events are no window.
+/// Why stored events do not form a valid history.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HistoryError {
-    /// An event without an object.
-    #[error("stored event {0} lacks its object")]
+    /// The event with this revision has no object.
+    #[error("the stored event at revision {0} has no object")]
     Empty(u64),
-    /// A revision is missing or doubled.
-    #[error("stored event {found} follows {after}: the window has a gap")]
+    /// A revision is missing or duplicated.
+    #[error("the stored history has a gap: revision {found} follows revision {after}")]
     Gap {
-        /// Last revision before the gap.
+        /// The last revision before the gap.
         after: u64,
-        /// Revision found.
+        /// The revision of the event that followed it.
         found: u64,
     },
 }
 
 impl History {
-    /// Adds the next event; forgets the oldest ones beyond the bounds. `Some`: events at or below this
-    /// revision are gone now (mostly one; several if a large event came).
+    /// Appends a change and evicts the oldest events that exceed the limits.
+    ///
+    /// Returns the new compaction revision if any were evicted. A large event can evict several.
     pub fn push(&mut self, change: &Arc<Change>) -> Option<u64> {
         let recent = Mutex::new(Some(change.clone()));
         let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
-        // What the state keeps encoded comes with the bytes that it was written with.
+        // For kinds that the state stores encoded, `old` already shares its bytes with the event that wrote it.
         let old = if is_kept_whole(key.kind) { self.once(old, change.old.as_deref()) } else { old };
         self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), recent })
     }
 
-    /// The encoding of an object's old state: the one that the event has which wrote it.
+    /// Returns the encoding of `old` held by the event that wrote it, so that both share one allocation. Falls back to
+    /// `encoded`.
     fn once(&self, encoded: Option<Packed>, old: Option<&Object>) -> Option<Packed> {
         let written = old.and_then(|old| self.events.get(old.metadata().revision));
         let same = written.and_then(|event| event.new.as_ref()).filter(|same| encoded.as_ref() == Some(same));
@@ -141,39 +148,41 @@ impl History {
         self.events.put(revision, Arc::new(event));
     }
 
-    /// Events at or below this revision are gone.
+    /// Returns the compaction revision. Events at or below it have been evicted.
     #[must_use]
     pub fn compacted(&self) -> u64 {
         self.compacted
     }
 
-    /// When a namespace of this name ended last, as far as the window tells; 0 = it didn't.
+    /// Returns the revision at which a namespace with this name was last deleted, or 0 if the history has no such
+    /// deletion.
     #[must_use]
     pub fn ended(&self, namespace: &str) -> u64 {
         self.ended.get(namespace).copied().unwrap_or_default()
     }
 
-    /// Every event after a revision, in order; none if that is the newest or lies in the future.
+    /// Returns all changes after `revision`, in order. There are none if it is the newest or a future revision.
     ///
     /// # Errors
-    /// [`Compacted`] if some of them are gone.
+    /// Returns [`Compacted`] if some of them have been evicted.
     pub fn after(&self, revision: u64) -> Result<impl Iterator<Item = Arc<Change>> + '_, Compacted> {
         Ok(self.events_after(revision)?.map(|(revision, event)| event.change(revision)))
     }
 
-    /// The same of one object alone, which costs little for all others.
+    /// Like [`Self::after`], but for one object. The events of other objects are not decoded.
     ///
     /// # Errors
-    /// [`Compacted`] if some of them are gone.
+    /// Returns [`Compacted`] if events after that revision have been evicted.
     pub fn of<'a>(&'a self, key: &'a Key, after: u64) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
         let own = self.events_after(after)?.filter(|(_, event)| event.key == *key);
         Ok(own.map(|(revision, event)| event.change(revision)))
     }
 
-    /// Each object that changed after a revision, as it was then (`None`: it wasn't there).
+    /// Returns each object that changed after `revision`, as it was at that revision, or `None` for one that did not
+    /// exist then.
     ///
     /// # Errors
-    /// [`Compacted`] if some of the events are gone.
+    /// Returns [`Compacted`] if events after that revision have been evicted.
     pub fn before(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
         let mut before = BTreeMap::new();
         for (_, event) in self.events_after(revision)? {
@@ -191,24 +200,24 @@ impl History {
         Ok(self.events.from(revision.saturating_add(1)))
     }
 
-    /// Number of events.
+    /// Returns the number of events.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.events.numbers().count() as u64
     }
 
-    /// No event.
+    /// Returns true if there are no events.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.events.numbers().is_empty()
     }
 
-    /// The window as it is stored and sent, oldest first.
+    /// Returns all events as snapshot records, oldest first.
     pub fn records(&self) -> impl Iterator<Item = StoredEvent> + '_ {
         self.events.from(0).map(|(revision, event)| event.change(revision).to_stored())
     }
 
-    /// The same, each encoded.
+    /// Like [`Self::records`], but returns each record encoded.
     pub fn encoded(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
         let event = |(revision, event): (u64, &Arc<Event>)| {
             let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
@@ -217,16 +226,16 @@ impl History {
         self.events.from(0).map(event)
     }
 
-    /// Revision of the newest event, or where the window begins.
+    /// Returns the revision of the newest event, or the compaction revision if there are no events.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.events.numbers().next_back().unwrap_or(self.compacted)
     }
 
-    /// A window out of its records, in order, and its compaction point; records at or below that are passed over.
+    /// Builds a history from records in revision order. Records at or below `compacted` are skipped.
     ///
     /// # Errors
-    /// [`HistoryError`] if the records are no window: they must follow `compacted` without a gap.
+    /// Returns [`HistoryError`] unless the records follow `compacted` without a gap and each has an object.
     #[cfg(test)]
     pub fn from_records(compacted: u64, records: impl IntoIterator<Item = StoredEvent>) -> Result<Self, HistoryError> {
         let mut restoring = Restoring::new(compacted);
@@ -237,25 +246,27 @@ impl History {
     }
 }
 
-/// A window in the making, of its records in the order of their revisions. `held`, wherever it is asked for, is the encoding of an
-/// object as it is now; what is the same is held once.
+/// Builds a [`History`] from stored events in revision order.
+///
+/// The `lookup` parameter of its methods returns the current encoding of an object. Equal encodings share one
+/// allocation.
 pub struct Restoring {
     history: History,
-    /// The newest event of an object, if it was stored without the new state.
+    /// The revision of each object's newest event, if that event was stored without the new object.
     unfinished: BTreeMap<Key, u64>,
 }
 
 impl Restoring {
-    /// Nothing yet; records at or below this revision are passed over.
+    /// Creates an empty loader that skips records at or below `compacted`.
     #[must_use]
     pub fn new(compacted: u64) -> Self {
         Self { history: History { compacted, ..History::default() }, unfinished: BTreeMap::new() }
     }
 
-    /// Adds the next event as it was stored.
+    /// Adds the next stored event.
     ///
     /// # Errors
-    /// [`HistoryError`] if it does not follow the newest one.
+    /// Returns [`HistoryError`] if it does not directly follow the newest event or has no object.
     pub fn add(&mut self, record: StoredEvent, held: impl Fn(&Key) -> Option<Packed>) -> Result<(), HistoryError> {
         let (after, found) = (self.history.newest(), record.revision);
         if found <= self.history.compacted {
@@ -276,13 +287,14 @@ impl Restoring {
         }
         let new = new.map(Packed::new);
         let new = new.map(|new| held(&key).filter(|same| *same == new).unwrap_or(new));
-        // Until what follows is known it is the old state: without any, the object would count as gone.
+        // Use the old object as a placeholder until the new one is known. `None` would mean a deletion.
         let new = if record.new_follows { old.clone() } else { new };
         let (at_ms, by) = (record.at_ms, record.by.into());
         self.history.insert(found, Event { at_ms, key, old, new, by, recent: Mutex::default() });
         Ok(())
     }
 
+    /// Fills in the new object of an event that was stored without it.
     fn complete(&mut self, revision: u64, new: Packed) {
         let Some(event) = self.history.events.get(revision).cloned() else { return };
         let (key, old, by) = (event.key.clone(), event.old.clone(), event.by.clone());
@@ -291,16 +303,16 @@ impl Restoring {
         self.history.insert(revision, event);
     }
 
-    /// Revision of the newest event, or where the window begins.
+    /// Returns the revision of the newest event, or the compaction revision if there are no events.
     #[must_use]
     pub fn newest(&self) -> u64 {
         self.history.newest()
     }
 
-    /// The whole.
+    /// Completes the events that still lack their new object from the current state, and returns the history.
     ///
     /// # Errors
-    /// [`HistoryError::Empty`]: an event's object should be there now, and isn't.
+    /// Returns [`HistoryError::Empty`] if such an object is missing from the state.
     pub fn finish(mut self, held: impl Fn(&Key) -> Option<Packed>) -> Result<History, HistoryError> {
         for (key, revision) in std::mem::take(&mut self.unfinished) {
             let new = held(&key).ok_or(HistoryError::Empty(revision))?;
@@ -344,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_holds_the_last_events_and_says_compacted_before_them() {
+    fn retains_newest_events_and_reports_compaction() {
         let mut history = of(WINDOW);
         assert_eq!((history.compacted(), history.len()), (0, WINDOW));
         assert_eq!(add(&mut history, change(WINDOW + 1, 0)), Some(1));
@@ -359,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn events_are_the_same_when_they_are_no_longer_recent() {
+    fn events_are_unchanged_after_leaving_decoded_cache() {
         let count = RECENT + 10;
         let history = of(count);
         for (revision, event) in (1..).zip(history.after(0).unwrap()) {
@@ -376,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_holds_each_state_once() {
+    fn consecutive_events_share_encoded_objects() {
         let now = Packed::new(&object(10, 0));
         let mut restoring = Restoring::new(0);
         for record in of(10).records() {
@@ -392,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn large_events_push_many_small_ones_out_but_never_themselves() {
+    fn oversized_event_evicts_others_but_not_itself() {
         let mut history = of(10);
         assert_eq!(add(&mut history, change(11, WINDOW_BYTES)), Some(10));
         assert_eq!((history.len(), history.compacted()), (1, 10));
@@ -401,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn records_with_a_gap_are_refused_and_leftovers_passed_over() {
+    fn loading_rejects_gaps_and_skips_compacted_records() {
         let mut records: Vec<_> = of(10).records().collect();
         assert_eq!(History::from_records(4, records.clone()).unwrap().len(), 6);
         records.remove(6);
@@ -416,17 +428,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn resuming_after_any_revision_gives_all_later_events_once(count in 0_u64..200, from in 0_u64..210) {
+        fn resume_yields_each_later_event_once(count in 0_u64..200, from in 0_u64..210) {
             let history = of(count);
             let seen: Vec<u64> = history.after(from).unwrap().map(|change| change.revision).collect();
             prop_assert_eq!(seen, (from + 1..=count).collect::<Vec<_>>());
         }
 
         #[test]
-        fn events_stored_without_their_new_state_are_whole_again(count in 0_u64..100, cut in any::<u64>()) {
+        fn restores_events_stored_without_new_object(count in 0_u64..100, cut in any::<u64>()) {
             let history = of(count);
             let last = history.events.from(0).last().and_then(|(_, event)| event.new.clone());
-            // What left the window is gone from the store, too.
+            // Simulate compaction at an arbitrary revision.
             let mut restoring = Restoring::new(cut % (count + 1));
             for change in history.after(0).unwrap() {
                 restoring.add(StoredEvent::decode(&*change.encode_stored()).unwrap(), |_| None).unwrap();
@@ -434,7 +446,7 @@ mod tests {
             let again = restoring.finish(|_| last.clone()).unwrap();
             let kept = history.after(again.compacted()).unwrap().collect::<Vec<_>>();
             prop_assert_eq!(again.after(again.compacted()).unwrap().collect::<Vec<_>>(), kept);
-            prop_assert_eq!(again.ended("x"), 0, "the namespace changed, and is there");
+            prop_assert_eq!(again.ended("x"), 0, "the namespace was updated, not deleted");
             prop_assert_eq!(again.bytes, again.events.from(0).map(|(_, event)| event.cost()).sum::<usize>());
         }
 

@@ -1,4 +1,5 @@
-//! The event window (`history`, pure), what it tells in words (`happened`, pure) and watchers' streams (`stream`).
+//! Watch support: the history of recent changes, the Kubernetes Events generated from it, and the streams that deliver
+//! changes to watchers.
 
 mod dense;
 pub mod happened;

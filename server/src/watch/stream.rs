@@ -1,7 +1,7 @@
-//! A watcher's stream: every event after a revision, in order, or `Compacted`.
+//! Watch streams, which deliver every event after a revision in order, or end with a compaction error.
 //!
-//! Nothing is queued for a watcher but its socket's few messages: it reads the published window at its own pace, so a
-//! slow one costs nobody else anything and is told `Expired` when the window has passed it.
+//! Only a few messages are buffered per watcher. Each watcher reads the published history at its own pace, so a slow
+//! one does not affect others. It gets `Expired` once the events that it needs have been compacted.
 
 use crate::api::list::Selection;
 use crate::api::status;
@@ -22,35 +22,36 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// Tag of a [`WatchResponse`]'s object.
+/// The protobuf field tag of `object` in [`WatchResponse`].
 const OBJECT: u32 = 2;
-/// Messages waiting for one watcher's socket.
+/// Maximum number of messages buffered for one watcher.
 pub const STREAM_BUFFER: usize = 64;
-/// An idle watcher gets a bookmark this often, so that it can resume without a relist.
+/// The interval at which an idle watcher gets a bookmark, so that it can resume without a relist.
 const BOOKMARK_EVERY: Duration = Duration::from_secs(10);
 
-/// How a watcher sees the state and its changes.
+/// Filters the state and its changes for one watcher, and converts them to stream items.
 pub trait Lens: Send + Sync {
-    /// What it is told.
+    /// The type of the items sent to the watcher.
     type Item: Send;
 
-    /// The state, as items that say it is there.
+    /// Returns the items that describe the current state, for a watch without a start revision.
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Self::Item> + Send + 'a>;
 
-    /// A change: nothing, if it isn't seen.
+    /// Returns the items for a change. Empty if the change is not visible to this watcher.
     fn change(&self, change: &Change) -> Vec<Self::Item>;
 
-    /// Whoever sees through it may know nothing of what was up to this revision.
+    /// Returns the oldest revision from which this watcher may resume. It is not allowed to see changes at or below
+    /// that revision.
     fn since(&self) -> u64;
 
-    /// Everything up to a revision was told; with `initial_end`, the state that a watch begins with. `None`: it doesn't
-    /// want to know.
+    /// Returns a bookmark that confirms that everything up to `revision` was sent, or `None` if the watcher does not
+    /// want it. `initial_end` is true for the bookmark that ends the initial state.
     fn bookmark(&self, revision: u64, initial_end: bool) -> Option<Self::Item>;
 }
 
-/// Where a watcher's items go.
+/// The destination of a watcher's items.
 pub trait To<Item>: Sync {
-    /// Sends one, as soon as there is room. `None`: the watcher is gone.
+    /// Sends an item, waiting for capacity if necessary. Returns `None` if the watcher has disconnected.
     fn tell(&self, item: Item) -> impl Future<Output = Option<()>> + Send;
 }
 
@@ -66,17 +67,17 @@ impl<Item: Send> To<Item> for mpsc::Sender<Result<Item, Status>> {
     }
 }
 
-/// Who watches, from where.
+/// One watch: what it selects, where it starts and where its items are sent.
 pub struct Watcher<L, T> {
-    /// What it sees.
+    /// The [`WatchView`] that selects and converts changes.
     pub lens: L,
-    /// Changes after this revision; `None` = the current state first.
+    /// The revision after which changes are sent. If `None`, the current state is sent first.
     pub from: Option<u64>,
-    /// Where items go.
+    /// The [`WatchSink`] that receives the items.
     pub to: T,
 }
 
-/// Counts an open watch.
+/// A guard that counts an open watch in the `fairlead_watch_watchers` gauge.
 struct Open(metrics::Gauge);
 
 impl Open {
@@ -94,7 +95,8 @@ impl Drop for Open {
 }
 
 impl<L: Lens> Watcher<L, mpsc::Sender<Result<L::Item, Status>>> {
-    /// [`Self::follow`] as a task of its own; why it ended is the last item.
+    /// Runs [`Self::follow`] until it ends or the receiver is dropped, and sends any error as the last item. Meant to
+    /// be spawned as a task.
     pub async fn run(
         self,
         snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -115,10 +117,11 @@ impl<L: Lens> Watcher<L, mpsc::Sender<Result<L::Item, Status>>> {
 }
 
 impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
-    /// Tells the watcher until it is gone.
+    /// Sends items to the watcher until it disconnects.
     ///
     /// # Errors
-    /// The window has passed it, it may watch no longer (`lost` ends), or the server stops.
+    /// Fails if the events that the watcher needs have been compacted, if `revoked` completes because the caller may no
+    /// longer watch, or if the server shuts down.
     pub async fn follow(
         &self,
         mut snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -128,7 +131,7 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
         let _open = Open::new();
         let ended = seldom(async {
             tokio::select! {
-                () = cancel.cancelled() => Status::unavailable("server is shutting down: resume elsewhere"),
+                () = cancel.cancelled() => Status::unavailable("server is shutting down; resume the watch on another server"),
                 refused = lost => refused,
             }
         });
@@ -139,7 +142,8 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
         }
     }
 
-    /// `Some`: the window has passed it.
+    /// Sends items and bookmarks. Returns a compaction error, or `None` if the watcher disconnected or no more
+    /// snapshots are published.
     async fn deliver(&self, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> Option<Status> {
         let mut last = match self.from {
             Some(revision) if revision < self.lens.since() => {
@@ -176,7 +180,7 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
             }
             drop(snapshot);
             tokio::select! {
-                biased; // Also while the cluster changes all the time, and nothing of it is told.
+                biased; // Send bookmarks even while changes that this watcher does not see keep arriving.
                 () = &mut mark_at => {
                     if told < last {
                         told = last;
@@ -189,7 +193,8 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
         }
     }
 
-    /// The current state, closed by a bookmark. `None`: the watcher is gone.
+    /// Sends the current state followed by a bookmark, and returns its revision. Returns `None` if the watcher
+    /// disconnected.
     async fn initial(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
         let snapshot = snapshots.borrow().clone();
         for item in self.lens.initial(&snapshot) {
@@ -200,7 +205,7 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
         Some(revision)
     }
 
-    /// Sends a bookmark. A watcher that is gone is noticed elsewhere.
+    /// Sends a bookmark. A failure is ignored because disconnects are detected elsewhere.
     async fn mark(&self, revision: u64, initial_end: bool) {
         if let Some(bookmark) = self.lens.bookmark(revision, initial_end) {
             self.to.tell(bookmark).await;
@@ -208,12 +213,13 @@ impl<L: Lens, T: To<L::Item>> Watcher<L, T> {
     }
 }
 
-/// How a change looks through a selection: what happened, and the object. One that stops matching is DELETED, as it was while it
-/// matched, at the revision of its going.
+/// Returns the event type and object that a watcher with this selection sees for a change.
+///
+/// An object that stops matching is reported as DELETED, with its last matching content and the revision of the change.
 #[must_use]
 pub fn seen(selection: &Selection, change: &Change) -> Option<(EventType, ObjectRef)> {
     if change.key.kind != selection.kind {
-        // Every change is an event of its own.
+        // A watch on Events sees a generated Event for each change to another kind.
         let event = (selection.kind == Kind::Event).then(|| happened::event(change))?;
         return event.filter(|event| selection.matches(event)).map(|event| (EventType::Added, event));
     }
@@ -236,14 +242,16 @@ pub fn seen(selection: &Selection, change: &Change) -> Option<(EventType, Object
     }
 }
 
-/// What a selection shows of a state. Most events are none of its objects.
+/// Returns the objects that match a selection. For Events this includes those generated from the history, which are not
+/// stored as objects.
 pub fn selected<'a>(selection: &'a Selection, snapshot: &'a Snapshot) -> impl Iterator<Item = ObjectRef> + Send + 'a {
     let happened = (selection.kind == Kind::Event).then(|| happened::events(snapshot, snapshot.state.revision()));
     let objects = selection.candidates(&snapshot.state, None).map(|(_, held)| held.object());
     objects.chain(happened.into_iter().flatten()).filter(|object| selection.matches(object))
 }
 
-/// A client of the gRPC API sees messages. Most of each is the object, which was encoded when it was written.
+/// The view for gRPC watches. The object makes up most of each message, so its existing encoding is reused where
+/// possible.
 impl Lens for Selection {
     type Item = Framed;
 
@@ -272,7 +280,7 @@ impl Lens for Selection {
     }
 }
 
-/// A [`WatchResponse`] with an encoded object.
+/// Builds a [`WatchResponse`] around an already encoded object.
 fn event(kind: EventType, object: Bytes, revision: u64) -> Framed {
     Framed::with_field((OBJECT, &object), &WatchResponse { r#type: kind as i32, revision, ..WatchResponse::default() })
 }
@@ -285,7 +293,7 @@ mod tests {
     use fairlead_proto::internal::v1::{Command, Entry, command};
     use std::collections::BTreeMap;
 
-    /// A state that changes, and those who watch it.
+    /// A state that a test changes and publishes to watchers.
     struct Stage {
         snapshot: Snapshot,
         changes: Vec<Arc<Change>>,
@@ -335,7 +343,7 @@ mod tests {
         }
     }
 
-    /// What a watcher knows: the services' ports, and the revisions of its events.
+    /// Records what a watcher received: the port of each Service and the revision of each event.
     #[derive(Default)]
     struct Follower {
         ports: BTreeMap<String, i32>,
@@ -356,7 +364,7 @@ mod tests {
         }
     }
 
-    /// Reads until nothing more comes.
+    /// Reads events until none arrives for 200 ms.
     async fn follow(events: &mut Events, follower: &mut Follower) {
         while let Ok(Some(event)) = tokio::time::timeout(Duration::from_millis(200), events.recv()).await {
             follower.take(event.unwrap().message().unwrap());
@@ -364,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn any_start_gives_every_later_event_once_while_writes_go_on() {
+    async fn delivers_each_event_once_from_any_start_revision() {
         let mut stage = Stage::new();
         let mut watching = Vec::new();
         for round in 0..300 {
@@ -378,7 +386,7 @@ mod tests {
                 stage.publish();
             }
             if round % 10 == 0 {
-                // The current state, the newest revision, and one of before.
+                // Start from the current state, from the newest revision and from an older one.
                 let published = stage.published.borrow().state.revision();
                 for from in [None, Some(published), Some(published.saturating_sub(u64::try_from(round).unwrap() / 2))] {
                     watching.push((from, stage.watch(from), Follower::default()));
@@ -400,7 +408,7 @@ mod tests {
         for (from, mut events, mut follower) in watching {
             follow(&mut events, &mut follower).await;
             match from {
-                None => assert_eq!(follower.ports, newest, "from the state on"),
+                None => assert_eq!(follower.ports, newest, "watch from the current state"),
                 Some(from) => {
                     let later = stage.changes.iter().filter(of_services).map(|change| change.revision);
                     let later: Vec<u64> = later.filter(|revision| *revision > from).collect();
@@ -411,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_nothing_holds_up_nobody_and_is_told_to_list_anew() {
+    async fn stalled_watcher_expires_without_blocking_others() {
         let mut stage = Stage::new();
         let mut slow = stage.watch(None);
         let mut quick: Vec<_> = (0..20).map(|_| (stage.watch(None), Follower::default())).collect();
@@ -434,15 +442,15 @@ mod tests {
             match slow.recv().await {
                 Some(Ok(_)) => got += 1,
                 Some(Err(status)) => break status,
-                None => panic!("it was not told"),
+                None => panic!("the stream ended without an error"),
             }
         };
         assert_eq!(end.code(), tonic::Code::OutOfRange, "{end}");
-        assert!(got <= STREAM_BUFFER + 100, "{got} events were kept for it");
+        assert!(got <= STREAM_BUFFER + 100, "{got} events were buffered for the stalled watcher");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_told_nothing_gets_bookmarks_however_much_happens() {
+    async fn sends_bookmarks_during_unrelated_changes() {
         let mut stage = Stage::new();
         let from = stage.snapshot.state.revision();
         let mut events = stage.watch(Some(from));
@@ -462,7 +470,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_state_that_came_without_the_events_between_ends_the_watch() {
+    async fn snapshot_without_missed_events_ends_watch() {
         let mut stage = Stage::new();
         stage.put("s", 1);
         stage.publish();
@@ -470,7 +478,7 @@ mod tests {
         tokio::task::yield_now().await;
         stage.put("s", 2);
         stage.put("s", 3);
-        // As an installed snapshot, of a member that had compacted.
+        // Simulate installing a snapshot from a member that had compacted these events.
         let history = History::from_records(stage.snapshot.state.revision(), Vec::new()).unwrap();
         stage.snapshot.history = history;
         stage.publish();
@@ -479,19 +487,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn bookmarks_come_after_what_they_cover_and_the_last_write_wakes() {
+    async fn delivers_last_write_immediately_and_bookmarks_after_events() {
         let mut stage = Stage::new();
         stage.put("s", 1);
         stage.publish();
         let mut events = stage.watch(Some(stage.snapshot.state.revision()));
         tokio::task::yield_now().await;
-        // No other write follows this one: it must arrive by itself.
+        // No other write follows, so this one alone must wake the watcher.
         stage.put("s", 2);
         stage.publish();
         let began = tokio::time::Instant::now();
         let event = next(&mut events).await;
         assert_eq!((event.r#type(), began.elapsed()), (EventType::Modified, Duration::ZERO));
-        // What is none of its business moves its bookmark only.
+        // An unrelated change only advances the bookmark.
         stage.put("s", 3);
         stage.run(put_with(namespace("other").into(), None));
         stage.publish();
@@ -509,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leaves_a_selector_is_told_as_it_was() {
+    fn object_leaving_selector_is_deleted_with_old_content() {
         let mut stage = Stage::new();
         for (port, color) in [(1, "red"), (2, "blue")] {
             let mut service = service_with("s", |spec| spec.ports[0].port = port);
@@ -525,7 +533,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_watcher_does_not_keep_the_state_that_it_began_with() {
+    async fn watcher_releases_initial_snapshot() {
         let mut stage = Stage::new();
         let first = Arc::downgrade(&stage.published.borrow());
         let mut events = stage.watch(None);
@@ -533,6 +541,6 @@ mod tests {
         stage.put("web", 80);
         stage.publish();
         next(&mut events).await;
-        assert!(first.upgrade().is_none(), "with its whole window of events");
+        assert!(first.upgrade().is_none(), "the initial snapshot and its history must be freed");
     }
 }

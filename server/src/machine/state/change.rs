@@ -1,7 +1,7 @@
-//! Changing a state: records, and with them the digest, the indexes and the pools.
+//! Mutations of [`State`]. Each updates the records together with the digest, indexes and pools.
 //!
-//! INVARIANT: what a change takes out of the digest, an index or a pool is exactly what it put in: both are made of the
-//! same record by the same functions.
+//! Invariant: removing a record takes out of the digest, indexes and pools exactly what adding it put in, because both
+//! directions use the same functions on the same record.
 
 use super::{SelectorPair, SessionHeader, Settings, SlicePlace, State};
 use crate::machine::Encoded;
@@ -28,21 +28,22 @@ const DIGEST_SESSION: u8 = 3;
 const DIGEST_SESSION_WRITE: u8 = 4;
 const DIGEST_ACCESS: u8 = 6;
 
-/// Changing. Each keeps the digest and the indexes.
+/// Mutations. Each keeps the digest and the indexes up to date.
 impl State {
-    /// Counts an entry and moves the clock to its time, never back.
+    /// Counts an applied entry and advances the clock to its timestamp. The clock never goes backwards.
     pub(in crate::machine) fn count_entry(&mut self, at_ms: u64) {
         self.applied_entries = self.applied_entries.saturating_add(1);
         self.at_ms = self.at_ms.max(if mutant::is_on(Mutant::ClockInApply) { mutant::clock_ms() } else { at_ms });
     }
 
-    /// Takes the next revision.
+    /// Increments the revision and returns it.
     pub(in crate::machine) fn next_revision(&mut self) -> u64 {
         self.revision = self.revision.saturating_add(1);
         self.revision
     }
 
-    /// Puts an object in place of the one that is there (or not), or (with `None`) removes that.
+    /// Creates, replaces or (if `new` is `None`) removes an object, and returns the encodings of both versions. `old`
+    /// must be the currently stored object.
     pub(in crate::machine) fn replace(
         &mut self,
         key: &Key,
@@ -53,7 +54,7 @@ impl State {
             let entries =
                 |object: Option<&ObjectRef>| object.map(|object| Entries::of(key, object, stack)).unwrap_or_default();
             let (before, after) = (entries(old), entries(new.as_ref()));
-            // Most changes leave them alone.
+            // Most changes do not affect the index entries.
             if before != after {
                 self.unindex(key, before);
                 self.index(key, after);
@@ -90,7 +91,7 @@ impl State {
         self.leases.remove_mut(node)
     }
 
-    /// Writes an access record, or removes it.
+    /// Writes an access record, or removes it if `record` is `None`.
     pub(in crate::machine) fn put_access(&mut self, key: &str, record: Option<AccessRecord>) {
         if let Some(old) = self.access.get(key) {
             self.digest.remove(DIGEST_ACCESS, &old.encode_to_vec());
@@ -102,7 +103,7 @@ impl State {
         }
     }
 
-    /// True if something changed.
+    /// Adds or replaces a member. Returns true if its record changed.
     pub(in crate::machine) fn set_member(&mut self, member: Member) -> bool {
         let changed = self.members.get(&member.id) != Some(&member);
         self.unindex_member(member.id);
@@ -117,24 +118,24 @@ impl State {
         }
     }
 
-    /// A member leaves for good. True if it was one.
+    /// Removes a member and retires its ID. Returns true if the member existed.
     pub(in crate::machine) fn remove_member(&mut self, id: u64) -> bool {
         self.retired_members.insert_mut(id, ());
         self.unindex_member(id);
         self.members.remove_mut(&id)
     }
 
-    /// True if it rose.
+    /// Raises the machine version to at least `version`. Returns true if it changed.
     pub(in crate::machine) fn raise_machine_version(&mut self, version: u32) -> bool {
         let rises = version > self.machine_version;
         self.machine_version = self.machine_version.max(version);
         rises
     }
 
-    /// Sets identity and ranges.
+    /// Sets the cluster's ID and ranges.
     ///
     /// # Errors
-    /// Every problem with them.
+    /// Returns a problem for every invalid field of `init`.
     pub(in crate::machine) fn init(&mut self, init: &InitCluster) -> Result<(), Vec<Invalid>> {
         let mut problems = Vec::new();
         if init.cluster_id.is_empty() {
@@ -161,7 +162,7 @@ impl State {
         Ok(())
     }
 
-    /// Takes over a decoded meta record. Only for an empty state.
+    /// Loads a meta record. Must only be called on an empty state.
     pub(in crate::machine) fn load_meta(&mut self, meta: &StateMeta) -> Result<(), Vec<Invalid>> {
         self.revision = meta.revision;
         self.at_ms = meta.at_ms;
@@ -192,7 +193,7 @@ impl State {
         self.sessions.insert_mut(client.to_owned(), header);
     }
 
-    /// Removes a session's header; its writes stay.
+    /// Removes a session's header, but not its cached outcomes.
     pub(in crate::machine) fn remove_session(&mut self, client: &str) {
         if let Some(old) = self.session_header(client) {
             self.digest.remove(DIGEST_SESSION, &session_record(client, old).encode_to_vec());
@@ -214,13 +215,14 @@ impl State {
         }
     }
 
-    /// A mutant's: gives ports back that are in use.
+    /// Releases NodePorts that are still in use. Only for injecting the bug [`Mutant::PortsNotLoaded`].
     pub(in crate::machine) fn forget_ports(&mut self, ports: BTreeSet<u16>) {
         for port in ports {
             self.node_ports.release(port.into());
         }
     }
 
+    /// Encodes an object and adds it to the digest and the total size.
     fn count_in(&mut self, object: &Object) -> Packed {
         let encoded = Packed::new(object);
         self.bytes += encoded.bytes().len() as u64;
@@ -228,6 +230,7 @@ impl State {
         encoded
     }
 
+    /// Subtracts a stored object from the digest and the total size, and returns its encoding.
     fn count_out(&mut self, key: &Key, object: &Object) -> Packed {
         let encoded = self.packed(key).cloned().unwrap_or_else(|| Packed::new(object));
         self.bytes -= encoded.bytes().len() as u64;
@@ -288,7 +291,7 @@ impl State {
     }
 }
 
-/// What an object has in the indexes and takes from the pools.
+/// The index entries and pool allocations of one object.
 #[derive(Default, PartialEq, Eq)]
 struct Entries {
     node: Option<String>,
@@ -327,13 +330,14 @@ fn server(member: &Member) -> Host {
     Host::Server(member.name.clone(), member.id)
 }
 
-/// What a service has in the indexes is of its spec: that is compared sooner than the rest is made.
+/// Returns true if both objects are Services with equal specs, and so have the same index entries. Comparing the specs
+/// is cheaper than building the entries.
 fn is_indexed_alike(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bool {
     let [old, new] = [old, new].map(|object| object.and_then(|object| object.as_service()));
     old.zip(new).is_some_and(|(old, new)| old.spec == new.spec)
 }
 
-/// The addresses that a service holds: none if headless or an ExternalName.
+/// Returns the ClusterIPs that a Service holds. Headless and ExternalName Services hold none.
 pub(in crate::machine) fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
     let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type != "ExternalName") else {
         return Vec::new();
@@ -342,7 +346,7 @@ pub(in crate::machine) fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
     listed.filter_map(|text| text.parse().ok()).collect()
 }
 
-/// The node ports that a service holds, each once: two of its ports may share a number.
+/// Returns the NodePorts that a Service holds. This is a set because two of its ports may share a NodePort.
 pub(in crate::machine) fn node_ports(service: &Service) -> BTreeSet<u16> {
     let Some(spec) = &service.spec else {
         return BTreeSet::new();
@@ -351,7 +355,8 @@ pub(in crate::machine) fn node_ports(service: &Service) -> BTreeSet<u16> {
     ports.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
 }
 
-/// Any pod that a selector matches has its first pair among its labels.
+/// Returns the index key for a Service's selector. Indexing the first label is enough, because every matching pod has
+/// that label.
 fn selector_pair(key: &Key, service: &Service) -> Option<SelectorPair> {
     let spec = service.spec.as_ref().filter(|_| derive::is_derived(service))?;
     let (label, value) = spec.selector.first_key_value()?;

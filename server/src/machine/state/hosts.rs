@@ -10,19 +10,19 @@ use fairlead_proto::v1::{Kind, Node};
 use std::net::IpAddr;
 
 impl State {
-    /// A node.
+    /// Returns the node with this name.
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&Node> {
         self.whole.get(&Key::new(Kind::Node, "", name))?.as_node()
     }
 
-    /// The rules by which endpoints are derived.
+    /// Returns the rules by which endpoints are derived.
     #[must_use]
     pub fn rules(&self) -> Rules {
         Rules { stack: self.stack(), host_ips: self.machine_version >= HOST_NETWORKS }
     }
 
-    /// The host networks that keep an address from being allocated, widest first.
+    /// Returns the host networks that prevent `address` from being allocated, widest first.
     pub fn reservations(&self, address: IpAddr) -> impl Iterator<Item = Reservation<'_>> {
         let range = self.addresses.of(family_of(address)).and_then(|range| range.network());
         let range = range.filter(|_| self.machine_version >= HOST_NETWORKS);

@@ -1,4 +1,4 @@
-//! Services and endpoints of a cluster with a range of each family.
+//! Tests for Services and endpoints in a dual-stack cluster.
 
 use super::*;
 use crate::machine::allocate::Refused;
@@ -21,7 +21,7 @@ fn is_free(world: &World, address: &str) -> bool {
     world.state().addresses().check(address.parse().unwrap()) != Err(Refused::Taken)
 }
 
-/// A ready pod with these addresses.
+/// Returns a ready pod with these addresses.
 fn pod_at(name: &str, app: &str, addresses: &[&str]) -> Pod {
     let mut it = pod(name, app, addresses[0]);
     it.status.as_mut().unwrap().pod_ips = addresses.iter().map(|ip| PodIp { ip: (*ip).into() }).collect();
@@ -29,7 +29,7 @@ fn pod_at(name: &str, app: &str, addresses: &[&str]) -> Pod {
 }
 
 #[test]
-fn families_are_what_was_asked_for() {
+fn assigns_requested_families() {
     for (policy, families, addresses, expect) in [
         (None, &[][..], &[][..], &["IPv4"][..]),
         (Some("SingleStack"), &["IPv6"], &[], &["IPv6"]),
@@ -56,7 +56,7 @@ fn families_are_what_was_asked_for() {
 }
 
 #[test]
-fn one_stack_and_two_of_something_are_refused() {
+fn rejects_single_stack_with_two_families() {
     let mut world = World::dual_stack();
     let both = service_with("web", |spec| spec.ip_families = texts(&["IPv4", "IPv6"]));
     let why = "Service \"web\" is invalid: spec.ipFamilyPolicy: Invalid value: \"SingleStack\": must be 'RequireDualStack' or 'PreferDualStack' when multiple IP families are specified";
@@ -64,7 +64,7 @@ fn one_stack_and_two_of_something_are_refused() {
 }
 
 #[test]
-fn an_explicit_address_is_judged_by_the_range_of_its_family() {
+fn validates_explicit_address_against_range_of_its_family() {
     let mut world = World::dual_stack();
     let at = |name: &str, address: &str| {
         service_with(name, |spec| {
@@ -75,14 +75,14 @@ fn an_explicit_address_is_judged_by_the_range_of_its_family() {
     };
     let (_, message) = world.refused(create_command(at("web", "fd00:97::7")));
     assert!(message.ends_with("The range of valid IPs is fd00:96::/112"), "{message}");
-    assert!(is_free(&world, "10.96.0.7"), "nothing is held by who was refused");
+    assert!(is_free(&world, "10.96.0.7"), "a rejected Service must not allocate an address");
     world.create(at("web", "fd00:96::7"));
     let (_, message) = world.refused(create_command(service_with("b", |spec| spec.cluster_ip = "fd00:96::7".into())));
     assert!(message.ends_with("failed to allocate IP fd00:96::7: provided IP is already allocated"), "{message}");
 }
 
 #[test]
-fn the_first_address_is_that_of_a_single_stack_cluster() {
+fn primary_address_matches_single_stack_allocation() {
     let (mut one, mut both) = (World::new(), World::dual_stack());
     one.create(service("web"));
     both.create(with_policy("web", "PreferDualStack"));
@@ -90,7 +90,7 @@ fn the_first_address_is_that_of_a_single_stack_cluster() {
 }
 
 #[test]
-fn a_policy_takes_the_second_address_and_gives_it_back() {
+fn policy_change_allocates_and_releases_second_address() {
     let mut world = World::dual_stack();
     world.create(service("web"));
     let single = spec(&world, "web");
@@ -98,10 +98,10 @@ fn a_policy_takes_the_second_address_and_gives_it_back() {
     let dual = spec(&world, "web");
     assert_eq!((&dual.cluster_ip, &dual.cluster_ips[0]), (&single.cluster_ip, &single.cluster_ip));
     assert_eq!((dual.ip_families, dual.cluster_ips.len()), (texts(&["IPv4", "IPv6"]), 2));
-    // Without a word on the policy it stays.
+    // An update that omits the policy preserves it.
     world.update(service("web"));
     assert_eq!(spec(&world, "web").cluster_ips, dual.cluster_ips);
-    // As a read-modify-write does it: all is sent back, only the policy changed.
+    // Downgrade both by read-modify-write, which sends the whole spec back, and by setting only the policy.
     for whole in [true, false] {
         world.update(with_policy("web", "RequireDualStack"));
         let had = spec(&world, "web");
@@ -117,7 +117,7 @@ fn a_policy_takes_the_second_address_and_gives_it_back() {
 }
 
 #[test]
-fn the_first_family_never_changes() {
+fn primary_family_is_immutable() {
     let mut world = World::dual_stack();
     world.create(with_policy("web", "PreferDualStack"));
     for families in [&["IPv6"][..], &["IPv6", "IPv4"]] {
@@ -129,7 +129,7 @@ fn the_first_family_never_changes() {
 }
 
 #[test]
-fn a_full_second_range_refuses_the_whole_service() {
+fn rejects_service_when_second_range_is_full() {
     let mut world = World::with_ranges("10.96.0.0/24,fd00:96::/127", (30_000, 30_001));
     world.create(with_policy("a", "RequireDualStack"));
     let rejection = world.run(create_command(with_policy("b", "RequireDualStack"))).outcome.rejection.unwrap();
@@ -140,7 +140,7 @@ fn a_full_second_range_refuses_the_whole_service() {
 }
 
 #[test]
-fn a_pod_is_an_endpoint_of_each_family_that_the_service_has() {
+fn pod_has_one_endpoint_per_service_family() {
     let mut world = World::dual_stack();
     let of = |name: &str, families: &[&str]| {
         service_with(name, |spec| {
@@ -171,7 +171,7 @@ fn a_pod_is_an_endpoint_of_each_family_that_the_service_has() {
 }
 
 #[test]
-fn on_a_single_stack_cluster_a_pod_is_where_its_first_address_is() {
+fn single_stack_uses_only_first_pod_address() {
     let mut world = World::newest();
     world.create(service("web"));
     world.create(pod_at("a", "web", &["10.1.0.1", "fd00:1::1"]));
@@ -180,7 +180,7 @@ fn on_a_single_stack_cluster_a_pod_is_where_its_first_address_is() {
 }
 
 #[test]
-fn two_nodes_may_share_addresses_of_one_family_alone() {
+fn address_conflict_affects_only_its_family() {
     let mut world = World::dual_stack();
     world.create(with_policy("web", "RequireDualStack"));
     let on = |node: &str, name: &str, addresses: &[&str]| {
@@ -204,7 +204,7 @@ fn two_nodes_may_share_addresses_of_one_family_alone() {
 }
 
 #[test]
-fn a_pod_in_its_hosts_network_has_both_addresses_of_the_host() {
+fn host_network_pod_gets_both_node_addresses() {
     let mut world = World::dual_stack();
     world.create(with_policy("web", "RequireDualStack"));
     world.run(command::Kind::NodeUp(NodeUp {
@@ -231,7 +231,7 @@ fn a_pod_in_its_hosts_network_has_both_addresses_of_the_host() {
 }
 
 #[test]
-fn a_node_tells_its_pods_range_of_each_family() {
+fn node_reports_pod_cidr_per_family() {
     let mut world = World::dual_stack();
     let up = |other: &str| {
         command::Kind::NodeUp(NodeUp {

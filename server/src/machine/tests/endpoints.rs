@@ -1,4 +1,4 @@
-//! Who is an endpoint, with which ports, and what happens to records that nobody derives.
+//! Tests for endpoint derivation, port resolution and manually written Endpoints.
 
 use super::*;
 use fairlead_proto::v1::Endpoint;
@@ -18,11 +18,11 @@ fn record(name: &str, addresses: &[&str]) -> Endpoints {
 }
 
 #[test]
-fn a_pod_and_its_endpoint_are_one_entry() {
+fn pod_and_endpoints_change_in_one_entry() {
     let mut world = World::new();
     let made = world.run(create_command(service("web")));
     let kinds: Vec<Kind> = made.changes.iter().map(|change| change.key.kind).collect();
-    assert_eq!(kinds, [Kind::Service, Kind::Endpoints], "a service without pods has an empty record");
+    assert_eq!(kinds, [Kind::Service, Kind::Endpoints], "a Service without pods has an empty Endpoints object");
     let made = world.run(create_command(pod("p", "web", "10.1.0.1")));
     let kinds: Vec<Kind> = made.changes.iter().map(|change| change.key.kind).collect();
     assert_eq!(kinds, [Kind::Pod, Kind::Endpoints]);
@@ -33,7 +33,7 @@ fn a_pod_and_its_endpoint_are_one_entry() {
 }
 
 #[test]
-fn effects_come_in_key_order() {
+fn endpoints_are_written_in_key_order() {
     let mut world = World::new();
     for name in ["c", "a", "b"] {
         world.create(service_with(name, |spec| spec.selector = labels(&[("tier", "all")])));
@@ -46,7 +46,7 @@ fn effects_come_in_key_order() {
 }
 
 #[test]
-fn who_is_an_endpoint() {
+fn endpoint_eligibility_and_readiness() {
     let check = |change: &dyn Fn(&mut Pod), publish: bool, expect: &[&str]| {
         let mut world = World::new();
         world.create(service_with("web", |spec| spec.publish_not_ready_addresses = publish));
@@ -77,7 +77,7 @@ fn who_is_an_endpoint() {
 }
 
 #[test]
-fn pods_of_other_namespaces_are_others() {
+fn ignores_pods_in_other_namespaces() {
     let mut world = World::new();
     world.create(namespace("other"));
     world.create(service("web"));
@@ -88,7 +88,7 @@ fn pods_of_other_namespaces_are_others() {
 }
 
 #[test]
-fn a_terminating_pod_serves_but_is_not_ready() {
+fn terminating_pod_is_serving_but_not_ready() {
     let mut world = World::new();
     world.create(service("web"));
     let mut it = pod("p", "web", "10.1.0.1");
@@ -101,7 +101,7 @@ fn a_terminating_pod_serves_but_is_not_ready() {
 }
 
 #[test]
-fn the_pods_of_a_draining_node_are_as_if_they_terminated() {
+fn pods_on_draining_node_are_terminating() {
     let mut world = World::new();
     world.create(service("web"));
     let up = world.node_up("n1", "192.168.0.1");
@@ -118,7 +118,7 @@ fn the_pods_of_a_draining_node_are_as_if_they_terminated() {
     });
     world.update(drained);
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"]);
-    // Also one that comes now, and after the agent said hello again.
+    // This also applies to new pods, and persists when the agent reconnects.
     world.create(on("q", "10.1.0.2"));
     world.node_up("n1", "192.168.0.1");
     assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP", "!~10.1.0.2:80/TCP"]);
@@ -127,7 +127,7 @@ fn the_pods_of_a_draining_node_are_as_if_they_terminated() {
 }
 
 #[test]
-fn target_ports() {
+fn resolves_target_ports() {
     let check = |target: ServicePort, expect: &str| {
         let mut world = World::new();
         world.create(service_with("web", |spec| spec.ports = vec![target]));
@@ -156,7 +156,7 @@ fn target_ports() {
 }
 
 #[test]
-fn named_ports_are_looked_up_pod_by_pod() {
+fn resolves_named_ports_per_pod() {
     let mut world = World::new();
     world.create(service_with("web", |spec| spec.ports = vec![one_port("a", by_name("http"), "TCP"), port("b", 81)]));
     for (name, address, number) in [("p1", "10.1.0.1", 8080), ("p2", "10.1.0.2", 9090)] {
@@ -169,7 +169,7 @@ fn named_ports_are_looked_up_pod_by_pod() {
 }
 
 #[test]
-fn a_published_port_is_reached_at_the_node() {
+fn uses_host_port_at_node_address() {
     let mut world = World::new();
     world.create(service_with("web", |spec| {
         spec.ports = vec![one_port("a", by_name("http"), "TCP"), one_port("b", by_number(8081), "TCP")]
@@ -187,11 +187,11 @@ fn a_published_port_is_reached_at_the_node() {
     world.create(make("host-network", "192.168.0.1", true));
     world.create(make("routed", "10.1.0.1", false));
     let expect = ["10.1.0.1:8080/TCP,8081/TCP", "192.168.0.1:18080/TCP,8081/TCP", "192.168.0.1:8080/TCP,8081/TCP"];
-    assert_eq!(world.endpoints("web"), expect, "one address by two pods, both kept");
+    assert_eq!(world.endpoints("web"), expect, "both pods at the same address are listed");
 }
 
 #[test]
-fn an_endpoint_says_where_it_is() {
+fn endpoint_has_node_hostname_and_zone() {
     let mut world = World::new();
     world.create(service("web"));
     world.node_up("n1", "192.168.0.1");
@@ -213,11 +213,11 @@ fn an_endpoint_says_where_it_is() {
     assert_eq!(endpoint(&world).zone, "east");
     world.create(service_with("other", |spec| spec.selector = labels(&[("app", "web")])));
     let other = world.get(Kind::Endpoints, "other").unwrap().as_endpoints().unwrap().endpoints[0].clone();
-    assert_eq!(other.hostname, "", "the subdomain is another service's");
+    assert_eq!(other.hostname, "", "the pod's subdomain names a different Service");
 }
 
 #[test]
-fn derived_records_carry_the_services_labels() {
+fn derived_endpoints_inherit_service_labels() {
     let mut world = World::new();
     let mut it = service_with("web", |spec| spec.cluster_ip = "None".into());
     it.metadata.as_mut().unwrap().labels = labels(&[("team", "a")]);
@@ -232,7 +232,7 @@ fn derived_records_carry_the_services_labels() {
 }
 
 #[test]
-fn a_changed_selector_changes_the_endpoints() {
+fn selector_change_updates_endpoints() {
     let mut world = World::new();
     world.create(service("web"));
     world.create(pod("p1", "web", "10.1.0.1"));
@@ -244,7 +244,7 @@ fn a_changed_selector_changes_the_endpoints() {
 }
 
 #[test]
-fn a_service_that_only_gets_a_label_keeps_its_endpoints() {
+fn service_label_change_preserves_endpoints() {
     let mut world = World::new();
     world.create(service("web"));
     world.create(pod("p1", "web", "10.1.0.1"));
@@ -258,7 +258,7 @@ fn a_service_that_only_gets_a_label_keeps_its_endpoints() {
 }
 
 #[test]
-fn derived_records_are_the_servers_alone() {
+fn rejects_writes_to_derived_endpoints() {
     let mut world = World::new();
     world.create(service("web"));
     let why = "endpoints \"web\" is forbidden: they are derived from the selector of service \"web\": change its pods or its selector instead";
@@ -267,17 +267,17 @@ fn derived_records_are_the_servers_alone() {
 }
 
 #[test]
-fn hand_written_records() {
+fn manual_endpoints_lifecycle() {
     let mut world = World::new();
-    // Before, with and without a service.
+    // Endpoints can be written before their Service exists.
     let mut first = record("db", &["10.9.0.1"]);
     first.derived = true;
     world.create(first);
-    assert!(!world.get(Kind::Endpoints, "db").unwrap().as_endpoints().unwrap().derived, "nobody can forge it");
+    assert!(!world.get(Kind::Endpoints, "db").unwrap().as_endpoints().unwrap().derived, "clients cannot set the derived flag");
     world.create(service_with("db", |spec| spec.selector.clear()));
     assert_eq!(world.endpoints("db"), ["10.9.0.1:"]);
     world.update(record("db", &["10.9.0.2"]));
-    // Gains a selector: derived. Loses it: the last record stays, as one's own.
+    // Adding a selector makes the Endpoints derived. Removing it leaves the last version to the user.
     world.create(pod("p", "db", "10.1.0.1"));
     world.update(service("db"));
     assert_eq!(world.endpoints("db"), ["10.1.0.1:80/TCP"]);
@@ -288,14 +288,14 @@ fn hand_written_records() {
     world.update(record("db", &["10.9.0.3"]));
     assert_eq!(world.delete(Kind::Endpoints, "db"), WriteEffect::Deleted);
     world.create(record("db", &["10.9.0.4"]));
-    // The service takes its record along.
+    // Deleting the Service also deletes its Endpoints.
     let gone = world.run(delete_command(Kind::Service, "db"));
     assert_eq!(gone.changes.len(), 2);
     assert_eq!(world.get(Kind::Endpoints, "db"), None);
 }
 
 #[test]
-fn an_external_name_derives_nothing() {
+fn external_name_service_has_no_endpoints() {
     let mut world = World::new();
     world.create(pod("p", "web", "10.1.0.1"));
     world.create(service_with("web", |spec| {

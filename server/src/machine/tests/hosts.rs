@@ -36,7 +36,7 @@ fn raise(world: &mut World, version: u32) {
     world.run(command::Kind::SetMachineVersion(SetMachineVersion { version }));
 }
 
-/// A cluster with node n1 at 192.168.0.1.
+/// Returns a cluster with node n1 at 192.168.0.1.
 fn cluster(ranges: &str, version: u32) -> World {
     let mut world = World::with_ranges(ranges, (30_000, 30_007));
     raise(&mut world, version);
@@ -75,7 +75,7 @@ fn exhaust(world: &mut World) -> (BTreeSet<String>, String) {
     }
 }
 
-/// A pod of Service web on n1 that publishes port 80, by `hostIP` and `hostPort`.
+/// Returns a pod of the Service `web` on n1 that publishes port 80 at each `hostIP` and `hostPort` in `ports`.
 fn published(name: &str, address: &str, ports: &[(&str, i32)]) -> Pod {
     let mut it = pod_on("n1", name, "web", address);
     let port = |(host_ip, host_port): &(&str, i32)| ContainerPort {
@@ -121,7 +121,7 @@ fn conditions_are_published_replaced_and_removed() {
 }
 
 #[test]
-fn a_report_needs_the_newest_stream_and_a_live_lease() {
+fn report_requires_newest_stream_and_live_lease() {
     let mut world = cluster("10.96.0.0/12", 9);
     let refused = |world: &mut World, node| world.refused(report(node, with_addresses(&["10.0.0.1"]))).0;
     assert_eq!(refused(&mut world, "absent"), Code::Conflict);
@@ -157,7 +157,7 @@ fn version_8_behaves_as_before() {
     assert_eq!(exhaust(&mut world).0.len(), 14, "a node's address is still allocated");
     raise(&mut world, 9);
     let accepted = world.run(report("n1", overlapping(&["10.96.0.0/29"])));
-    assert_eq!(accepted.outcome.effect(), WriteEffect::Configured, "the stream is older than the version");
+    assert_eq!(accepted.outcome.effect(), WriteEffect::Configured, "a stream opened before the upgrade is accepted");
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn allocation_skips_wide_networks_in_both_families() {
 }
 
 #[test]
-fn explicit_requests_are_refused_and_existing_services_keep_their_address() {
+fn rejects_reserved_addresses_but_preserves_existing_ones() {
     let mut world = cluster("10.96.0.0/12", 9);
     world.create(at("old", "10.100.0.7"));
     world.node_up("n2", "10.97.0.2");
@@ -221,7 +221,7 @@ fn explicit_requests_are_refused_and_existing_services_keep_their_address() {
 }
 
 #[test]
-fn a_servers_networks_are_avoided_until_it_is_removed() {
+fn allocation_avoids_member_networks_until_removal() {
     let mut world = cluster("10.96.0.0/28", 9);
     let member = Some(Member { id: 1, name: "s1".into(), ..Member::default() });
     let join = command::Kind::SetMember(SetMember { member, join: true });
@@ -257,7 +257,7 @@ fn secondary_addresses_belong_to_the_node() {
 }
 
 #[test]
-fn a_secondary_address_gives_no_pod_a_second_family() {
+fn secondary_address_does_not_add_pod_family() {
     let mut world = cluster("10.96.0.0/12,fd00:96::/112", 9);
     world.create(service_with("web", |spec| spec.ip_family_policy = Some("PreferDualStack".into())));
     world.create(in_host_network("a", ""));
@@ -274,7 +274,7 @@ fn a_secondary_address_gives_no_pod_a_second_family() {
 }
 
 #[test]
-fn pods_at_the_nodes_address_follow_it() {
+fn pods_follow_node_address_change() {
     let mut world = cluster("10.96.0.0/12", 9);
     world.create(service("web"));
     world.create(in_host_network("a", "192.168.0.1"));
@@ -288,7 +288,7 @@ fn pods_at_the_nodes_address_follow_it() {
 }
 
 #[test]
-fn a_host_ip_selects_its_host_port_from_version_9_on() {
+fn host_ip_selects_host_port_from_version_9() {
     let mut world = cluster("10.96.0.0/12", 8);
     world.create(service("web"));
     world.create(published("a", "10.0.0.1", &[("10.0.0.9", 9090), ("10.0.0.1", 8080)]));

@@ -1,4 +1,4 @@
-//! What holds after every command, whatever it was.
+//! The invariants that must hold after every command.
 
 use super::*;
 use crate::machine::ranges::{Stack, family_of};
@@ -7,7 +7,7 @@ use crate::machine::state::{cluster_addresses, node_ports};
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Checks every law for one applied entry.
+/// Checks the invariants for one applied entry. The expensive record round trip runs on every seventh entry.
 pub fn check(before: &State, applied: &Applied, snapshot: &Snapshot) {
     let after = &snapshot.state;
     revisions(before, applied, snapshot);
@@ -29,7 +29,7 @@ pub fn check(before: &State, applied: &Applied, snapshot: &Snapshot) {
     }
 }
 
-/// Dense, one a change, and each change says what was and what is.
+/// Checks that changes have consecutive revisions and the correct old and new objects.
 fn revisions(before: &State, applied: &Applied, snapshot: &Snapshot) {
     let after = &snapshot.state;
     let mut now: BTreeMap<Key, Option<ObjectRef>> = BTreeMap::new();
@@ -45,7 +45,7 @@ fn revisions(before: &State, applied: &Applied, snapshot: &Snapshot) {
         assert_ne!(
             change.old.as_deref().map(unversioned),
             change.new.as_deref().map(unversioned),
-            "a change changes something"
+            "a change must modify the object"
         );
         if let Some(new) = &change.new {
             assert_eq!(new.metadata().revision, revision);
@@ -53,7 +53,7 @@ fn revisions(before: &State, applied: &Applied, snapshot: &Snapshot) {
         now.insert(change.key.clone(), change.new.clone());
     }
     assert_eq!(after.revision(), before.revision() + applied.changes.len() as u64);
-    // A duplicate's answer is of its first execution.
+    // A duplicate request gets the outcome of its first execution, which may have an older revision.
     assert!(
         applied.outcome.revision == after.revision()
             || (applied.changes.is_empty() && applied.outcome.revision < after.revision())
@@ -62,7 +62,7 @@ fn revisions(before: &State, applied: &Applied, snapshot: &Snapshot) {
         assert_eq!(after.get(key), *object);
     }
     for object in before.objects().filter(|object| !now.contains_key(&object.key())) {
-        assert_eq!(after.get(&object.key()), Some(object), "what no change names is as it was");
+        assert_eq!(after.get(&object.key()), Some(object), "an object without a change must be unmodified");
     }
     assert_eq!(snapshot.history.after(before.revision()).unwrap().collect::<Vec<_>>(), applied.changes);
 }
@@ -71,7 +71,7 @@ fn unversioned(object: &Object) -> Object {
     change_metadata(&Arc::new(object.clone()), |metadata| metadata.revision = 0)
 }
 
-/// Addresses and ports in use have one owner, belong to the cluster, and no others are taken.
+/// Checks that every ClusterIP and NodePort in use has one owner and is in range, and that no others are allocated.
 fn pools(state: &State) {
     let mut addresses = BTreeSet::new();
     let mut ports = BTreeSet::new();
@@ -98,7 +98,8 @@ fn pools(state: &State) {
     assert_eq!(state.node_ports().taken(), ports.len() as u128, "a node port leaked");
 }
 
-/// No Service gets a new address in a network that a node uses, except a resolver's and those that cover the whole range.
+/// Checks that no Service gets a new address in a network that a node uses, except for resolver addresses and networks
+/// that cover the whole range.
 fn host_networks(before: &State, applied: &Applied, after: &State) {
     let held = |object: &Option<ObjectRef>| object.as_deref().and_then(Object::as_service).map(cluster_addresses);
     for change in applied.changes.iter().filter(|_| before.machine_version() >= version::HOST_NETWORKS) {
@@ -112,8 +113,8 @@ fn host_networks(before: &State, applied: &Applied, after: &State) {
     }
 }
 
-/// Endpoints of services with a selector are derived, and each service's end with what its slices give; no other record says
-/// that it is derived, or has anything from a slice.
+/// Checks that Services with a selector have derived Endpoints, and that every Service's Endpoints end with those from
+/// its slices. No other Endpoints object may be marked as derived or contain endpoints from a slice.
 fn endpoints(state: &State) {
     let services: Vec<ObjectRef> = state.list(Kind::Service, "").collect();
     for service in services.iter().filter_map(|object| object.as_service()) {
@@ -125,7 +126,7 @@ fn endpoints(state: &State) {
             let pods = pods.iter().filter_map(|object| object.as_pod());
             let nodes = |name: &str| state.peek(&Key::new(Kind::Node, "", name)).and_then(|object| object.as_node());
             let derived = derive::derive(service, pods, nodes, state.rules());
-            let record = record.expect("a record");
+            let record = record.expect("a Service with a selector has Endpoints");
             assert_eq!(slices::own(record).cloned().collect::<Vec<_>>(), derived.endpoints);
             assert_eq!(record.ip_families, derived.ip_families);
             assert_eq!(record.metadata.as_ref().unwrap().labels, derived.metadata.unwrap().labels);
@@ -152,24 +153,24 @@ fn endpoints(state: &State) {
         let given = if service.is_some() { of(&metadata.namespace, &metadata.name) } else { Vec::new() };
         let from_slices: Vec<_> = given.iter().flat_map(|slice| slices::endpoints(slice)).collect();
         let own = slices::own(record).count();
-        assert_eq!(record.endpoints[own..], from_slices, "{}: after its own", metadata.name);
-        assert!(!record.from_slices || (own == 0 && !given.is_empty()), "{}: it is there for something", metadata.name);
+        assert_eq!(record.endpoints[own..], from_slices, "{}: endpoints from slices must come last", metadata.name);
+        assert!(!record.from_slices || (own == 0 && !given.is_empty()), "{}: from_slices requires slices and no own endpoints", metadata.name);
     }
     for (slice, service) in all_slices().filter_map(|slice| Some((slice, slices::service_of(slice)?))) {
         let namespace = &slice.metadata.as_ref().unwrap().namespace;
         let [service, record] =
             [Kind::Service, Kind::Endpoints].map(|kind| state.get(&Key::new(kind, namespace, service)));
-        assert!(service.is_none() || record.is_some(), "a service with slices has a record");
+        assert!(service.is_none() || record.is_some(), "a Service with slices has Endpoints");
     }
     assert_eq!(all_slices().count(), state.slice_count());
 }
 
-/// Of overlapping networks exactly those that came later are marked.
+/// Checks that of conflicting nodes or pods, one side is unmarked and the others have the conflict condition.
 fn networks(state: &State) {
     let nodes: Vec<&Node> = state.nodes().collect();
     let net = |node: &Node| node.spec.as_ref().and_then(|spec| spec.pod_cidr.parse::<ipnet::IpNet>().ok());
-    let overlap = |one: &Node, other: &Node| {
-        net(one).zip(net(other)).is_some_and(|(one, other)| one.contains(&other) || other.contains(&one))
+    let overlap = |left: &Node, right: &Node| {
+        net(left).zip(net(right)).is_some_and(|(left, right)| left.contains(&right) || right.contains(&left))
     };
     for node in &nodes {
         let rival = nodes
@@ -190,16 +191,16 @@ fn networks(state: &State) {
             conditions.retain(|one| one.r#type != conflict);
         }
         let blocked = [ADDRESS_CONFLICT, IPV6_CONFLICT].map(|conflict| derive::has_condition(&conditions, conflict));
-        assert_eq!(blocked, [false, false], "who claims nothing is not in conflict");
+        assert_eq!(blocked, [false, false], "a pod cannot be in conflict over an address that it does not claim");
     }
     for (address, by_node) in claims {
-        assert!(by_node.values().all(|blocked| blocked.len() == 1), "{address}: pods of one node share their fate");
+        assert!(by_node.values().all(|blocked| blocked.len() == 1), "{address}: pods on one node must have the same conflict status");
         let serving = by_node.values().filter(|blocked| blocked.contains(&false)).count();
         assert_eq!(serving, 1, "{address} belongs to one node");
     }
 }
 
-/// Every object has its namespace, and one that ends is only held by something.
+/// Checks that every object's namespace exists, and that a terminating namespace still has finalizers or objects.
 fn namespaces(state: &State) {
     for object in state.objects().filter(|object| !object.metadata().namespace.is_empty()) {
         assert!(state.get(&Key::new(Kind::Namespace, "", &object.metadata().namespace)).is_some());
@@ -216,11 +217,11 @@ fn namespaces(state: &State) {
     }
 }
 
-/// Encoded and decoded it is the same, indexes and pools included.
+/// Checks that converting to records and back yields the same snapshot, including its indexes and pools.
 pub fn records(snapshot: &Snapshot) {
     let encoded: Vec<Vec<u8>> = snapshot.records().map(|record| record.encode_to_vec()).collect();
-    assert!(snapshot.encoded_records().eq(encoded), "encoded records are the records, encoded");
-    let again = Snapshot::from_records(snapshot.records()).expect("records of a state are a state");
+    assert!(snapshot.encoded_records().eq(encoded), "encoded_records must match the encoding of records");
+    let again = Snapshot::from_records(snapshot.records()).expect("a snapshot's own records must load");
     assert_eq!(again.records().collect::<Vec<_>>(), snapshot.records().collect::<Vec<_>>());
     assert_eq!(again.state.digest_hex(), snapshot.state.digest_hex());
     assert_eq!(again.state.addresses(), snapshot.state.addresses());
@@ -229,7 +230,7 @@ pub fn records(snapshot: &Snapshot) {
     assert_eq!(again.state.indexes(), snapshot.state.indexes());
 }
 
-/// The same entries give the same state on another server.
+/// Checks that replaying the same entries on another server yields the same state.
 pub fn replay(world: &World) {
     let mut other = Snapshot::default();
     for entry in &world.entries {

@@ -1,4 +1,4 @@
-//! Preconditions, metadata that servers set, status, finalizers and namespaces.
+//! Tests for preconditions, server-managed metadata, status updates, finalizers and namespaces.
 
 use super::*;
 use fairlead_proto::v1::NodeSpec;
@@ -9,7 +9,7 @@ fn in_namespace(name: &str, object: impl Into<Object>) -> Object {
 }
 
 #[test]
-fn preconditions_of_writes() {
+fn put_checks_preconditions() {
     let mut world = World::new();
     let current = world.create(pod("p", "a", "10.1.0.1"));
     let revision = current.metadata().revision;
@@ -34,7 +34,7 @@ fn preconditions_of_writes() {
     let changed = change_metadata(&current, |metadata| metadata.labels = labels(&[("app", "b")]));
     let written = world.run(put_command(changed, put::Precondition::ExpectRevision(revision))).outcome;
     assert_eq!((written.effect(), written.rejection), (WriteEffect::Configured, None));
-    // Without a precondition: created or updated, whatever it takes.
+    // Without a precondition, a Put creates or updates as needed.
     let any = |object: Pod| command::Kind::Put(Put { object: Some(Box::new(object.into())), ..Put::default() });
     assert_eq!(world.run(any(pod("r", "a", ""))).outcome.effect(), WriteEffect::Created);
     let mut again = pod("r", "b", "");
@@ -44,7 +44,7 @@ fn preconditions_of_writes() {
 }
 
 #[test]
-fn preconditions_of_deletes() {
+fn delete_checks_preconditions() {
     let mut world = World::new();
     world.create(pod("p", "a", ""));
     let delete = |uid: &str, revision: u64| {
@@ -62,12 +62,12 @@ fn preconditions_of_deletes() {
     let (gone, last) = (applied.answer(), applied.object.unwrap());
     assert_eq!(gone.effect(), WriteEffect::Deleted);
     assert_eq!(gone.object, last.encode_to_vec());
-    assert_eq!(last.metadata().revision, gone.revision, "the last state, at the revision of its going");
+    assert_eq!(last.metadata().revision, gone.revision, "the last state has the revision of the deletion");
     assert_eq!(world.refused(delete("", 0)), (Code::NotFound, "pods \"p\" not found".into()));
 }
 
 #[test]
-fn a_write_of_the_same_changes_nothing() {
+fn identical_write_changes_nothing() {
     let mut world = World::new();
     for object in [Object::from(service("web")), pod("p", "web", "10.1.0.1").into(), namespace("other").into()] {
         world.create(object.clone());
@@ -78,7 +78,7 @@ fn a_write_of_the_same_changes_nothing() {
 }
 
 #[test]
-fn servers_set_what_is_theirs() {
+fn ignores_client_values_for_server_managed_metadata() {
     let mut world = World::new();
     let forged = |metadata: &mut ObjectMeta| {
         metadata.creation_timestamp = "1999-01-01T00:00:00Z".into();
@@ -109,7 +109,7 @@ fn servers_set_what_is_theirs() {
 }
 
 #[test]
-fn generation_rises_with_the_spec_only() {
+fn only_spec_changes_increment_generation() {
     let mut world = World::new();
     let node = Node {
         metadata: Some(ObjectMeta { namespace: String::new(), ..metadata("n") }),
@@ -126,18 +126,18 @@ fn generation_rises_with_the_spec_only() {
 }
 
 #[test]
-fn spec_and_status_are_written_apart() {
+fn spec_and_status_are_updated_separately() {
     let mut world = World::new();
     world.create(service("web"));
     world.create(pod("p", "web", "10.1.0.1"));
-    // An update of the spec keeps the status, whatever it says.
+    // A spec update ignores the status that it carries.
     let mut update = pod("p", "web", "10.9.9.9");
     update.spec.as_mut().unwrap().hostname = "h".into();
     let update = world.run(update_command(update)).outcome;
     if update.rejection.is_none() {
         assert_eq!(world.pod("p").status.unwrap().pod_ip, "10.1.0.1");
     }
-    // What is kept of both beside our fields, too; and a status is no change of the spec.
+    // The same applies to the fields in `extra_json`, and a status update does not increment the generation.
     world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION }));
     let kept = |world: &World| {
         let pod = world.pod("p");
@@ -153,7 +153,7 @@ fn spec_and_status_are_written_apart() {
     status.extra_json = r#"{"spec":{"x":2},"status":{"y":2}}"#.into();
     world.run(update_command(status));
     assert_eq!(kept(&world), (2, r#"{"spec":{"x":2},"status":{"y":1}}"#.into()));
-    // An update of the status keeps all the rest.
+    // A status update preserves everything else.
     let mut status = pod("p", "other", "10.1.0.2");
     status.spec = None;
     world.run(status_command(status));
@@ -167,7 +167,7 @@ fn spec_and_status_are_written_apart() {
 }
 
 #[test]
-fn a_namespace_must_be_there() {
+fn create_requires_existing_namespace() {
     let mut world = World::new();
     assert_eq!(
         world.refused(create_command(in_namespace("gone", service("web")))),
@@ -177,7 +177,7 @@ fn a_namespace_must_be_there() {
 }
 
 #[test]
-fn finalizers_hold_an_object_and_no_new_ones_come() {
+fn finalizers_block_deletion_and_cannot_be_added_during_it() {
     let mut world = World::new();
     let held = change_metadata(&Arc::new(pod("p", "a", "").into()), |metadata| {
         metadata.finalizers = vec!["a/x".into(), "a/y".into()]
@@ -194,7 +194,7 @@ fn finalizers_hold_an_object_and_no_new_ones_come() {
     assert_eq!((last.outcome.effect(), last.changes[0].new.is_none()), (WriteEffect::Deleted, true));
 }
 
-/// A namespace with a service, two pods (one of a live node) and hand-written endpoints.
+/// Returns a cluster with a live node and a namespace that contains a Service, an unbound pod and manual Endpoints.
 fn full_namespace() -> World {
     let mut world = World::new();
     world.create(namespace("app"));
@@ -206,19 +206,19 @@ fn full_namespace() -> World {
 }
 
 #[test]
-fn an_empty_of_holders_namespace_goes_with_everything_in_one_entry() {
+fn deletes_unblocked_namespace_and_contents_in_one_entry() {
     let mut world = full_namespace();
     let gone = world.run(delete_command(Kind::Namespace, "app"));
     assert_eq!(gone.outcome.effect(), WriteEffect::Deleted);
     assert_eq!(gone.changes.len(), 5, "{:?}", gone.changes);
     assert!(gone.changes.iter().all(|change| change.new.is_none()));
-    assert_eq!(gone.changes.last().unwrap().key.kind, Kind::Namespace, "the namespace goes last");
+    assert_eq!(gone.changes.last().unwrap().key.kind, Kind::Namespace, "the namespace is removed last");
     assert_eq!(world.state().addresses().taken(), 0);
     world.create(namespace("app"));
 }
 
 #[test]
-fn a_held_namespace_ends_with_its_last_object() {
+fn terminating_namespace_is_removed_with_last_object() {
     let mut world = full_namespace();
     world.create(in_namespace("app", pod_on("n1", "bound", "web", "10.1.0.2")));
     let held = change_metadata(&Arc::new(in_namespace("app", service("kept"))), |metadata| {
@@ -227,12 +227,12 @@ fn a_held_namespace_ends_with_its_last_object() {
     let kept = world.create(held);
     let ending = world.run(delete_command(Kind::Namespace, "app"));
     assert_eq!(ending.outcome.effect(), WriteEffect::Terminating);
-    assert_eq!(ending.changes[0].key.kind, Kind::Namespace, "the cause first");
+    assert_eq!(ending.changes[0].key.kind, Kind::Namespace, "the cause precedes its effects");
     let why =
         "pods \"late\" is forbidden: unable to create new content in namespace app because it is being terminated";
     assert_eq!(world.refused(create_command(in_namespace("app", pod("late", "x", "")))), (Code::Forbidden, why.into()));
     assert_eq!(world.delete(Kind::Namespace, "app"), WriteEffect::Terminating);
-    // The agent stops its pod; then only the finalizer holds.
+    // After the agent stops its pod, only the finalizer blocks the deletion.
     let bound = ReportedPod {
         namespace: "app".into(),
         name: "bound".into(),
@@ -249,7 +249,7 @@ fn a_held_namespace_ends_with_its_last_object() {
 }
 
 #[test]
-fn a_namespaces_own_finalizer_holds_it_empty() {
+fn namespace_finalizer_does_not_block_deletion_of_contents() {
     let mut world = World::new();
     let held = change_metadata(&Arc::new(namespace("app").into()), |metadata| metadata.finalizers = vec!["a/x".into()]);
     world.create(held);
@@ -267,7 +267,7 @@ fn a_namespaces_own_finalizer_holds_it_empty() {
 }
 
 #[test]
-fn standing_namespaces_stand() {
+fn builtin_namespaces_cannot_be_deleted() {
     let mut world = World::new();
     for name in STANDING_NAMESPACES {
         let why = format!("namespaces \"{name}\" is forbidden: this namespace may not be deleted");

@@ -1,4 +1,4 @@
-//! A cluster under test: every command that a test runs is checked against all laws of the machine.
+//! State machine tests and their fixtures. [`World`] checks the state machine's invariants after every command.
 
 mod access;
 mod dual_stack;
@@ -24,7 +24,7 @@ use fairlead_proto::v1::{
 };
 use std::sync::Arc;
 
-/// One cluster and everything that was ever done to it.
+/// A test cluster: its current snapshot and all entries applied to it.
 pub struct World {
     pub snapshot: Snapshot,
     pub entries: Vec<Entry>,
@@ -32,17 +32,17 @@ pub struct World {
 }
 
 impl World {
-    /// A cluster with the usual ranges.
+    /// Creates a cluster with the default ranges, at machine version 1.
     pub fn new() -> Self {
         Self::with_ranges("10.96.0.0/12", (30_000, 32_767))
     }
 
-    /// No cluster yet.
+    /// Creates a cluster that is not initialized yet.
     pub fn unfounded() -> Self {
         Self { snapshot: Snapshot::default(), entries: Vec::new(), now_ms: 1_700_000_000_000 }
     }
 
-    /// A cluster with a range of each family.
+    /// Creates a cluster with an IPv4 and an IPv6 range.
     pub fn dual_stack() -> Self {
         Self::with_ranges("10.96.0.0/12,fd00:96::/112", (30_000, 32_767))
     }
@@ -64,14 +64,14 @@ impl World {
         world
     }
 
-    /// The same, of members that all execute the newest rules.
+    /// Like [`Self::new`], but at the newest machine version.
     pub fn newest() -> Self {
         let mut world = Self::new();
         world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION }));
         world
     }
 
-    /// Runs a command a second after the one before.
+    /// Applies a command one second after the previous one.
     pub fn run(&mut self, kind: command::Kind) -> Applied {
         self.now_ms += 1000;
         let entry = Entry { at_ms: self.now_ms, command: Some(Command { kind: Some(kind) }), ..Entry::default() };
@@ -87,12 +87,12 @@ impl World {
         applied
     }
 
-    /// Creates an object that must be accepted.
+    /// Creates an object. Panics if the write is rejected.
     pub fn create(&mut self, object: impl Into<Object>) -> ObjectRef {
         self.written(put_command(object.into(), put::Precondition::Create(true)))
     }
 
-    /// Replaces an object; must be accepted.
+    /// Replaces an object. Panics if the write is rejected.
     pub fn update(&mut self, object: impl Into<Object>) -> ObjectRef {
         self.written(put_command(object.into(), put::Precondition::Exists(true)))
     }
@@ -100,10 +100,10 @@ impl World {
     fn written(&mut self, kind: command::Kind) -> ObjectRef {
         let applied = self.run(kind);
         assert_eq!(applied.outcome.rejection, None);
-        applied.object.expect("an accepted write has its object")
+        applied.object.expect("an accepted write returns its object")
     }
 
-    /// Runs a command that must be rejected: code and message.
+    /// Applies a command that must be rejected, and returns the rejection's code and message.
     pub fn refused(&mut self, kind: command::Kind) -> (Code, String) {
         let rejection = self.run(kind).outcome.rejection.expect("a rejection");
         (rejection.code(), rejection.message)
@@ -130,7 +130,7 @@ impl World {
         self.run(command::Kind::ExpireNode(ExpireNode { node: node.into(), observed_lease }))
     }
 
-    /// The pod's agent says what it sees.
+    /// Applies a report that the pod is ready, after `change` has modified it.
     pub fn report(&mut self, pod: &str, change: impl FnOnce(&mut ReportedPod)) -> Applied {
         let object = self.get(Kind::Pod, pod).expect("the pod");
         let mut reported = ReportedPod {
@@ -149,7 +149,7 @@ impl World {
         &self.snapshot.state
     }
 
-    /// An object of namespace `default`, or a cluster-scoped one.
+    /// Returns an object in the `default` namespace, or a cluster-scoped one.
     pub fn get(&self, kind: Kind, name: &str) -> Option<ObjectRef> {
         self.state().get(&key(kind, name))
     }
@@ -166,7 +166,7 @@ impl World {
         self.get(Kind::Node, name).and_then(|object| object.as_node().cloned()).expect("the node")
     }
 
-    /// The endpoints of a service as text: address, `!` not ready, `~` terminating, ports.
+    /// Formats a Service's endpoints as `address:ports`, prefixed with `!` if not ready and `~` if terminating.
     pub fn endpoints(&self, service: &str) -> Vec<String> {
         let record = self.get(Kind::Endpoints, service);
         let record = record.as_ref().and_then(|object| object.as_endpoints());
@@ -189,7 +189,7 @@ pub fn put_command(object: Object, precondition: put::Precondition) -> command::
     put_with(object, Some(precondition))
 }
 
-/// As a proposer does it: the object is defaulted.
+/// Returns a Put command for the object, with defaults applied as the proposer would.
 pub fn put_with(mut object: Object, precondition: Option<put::Precondition>) -> command::Kind {
     convert::default_object(&mut object);
     command::Kind::Put(Put { object: Some(object.into()), precondition, status_only: false })
@@ -223,7 +223,7 @@ pub fn labels(pairs: &[(&str, &str)]) -> std::collections::BTreeMap<String, Stri
     pairs.iter().map(|(label, value)| ((*label).to_owned(), (*value).to_owned())).collect()
 }
 
-/// A ClusterIP service with one TCP port 80, selecting `app: <name>`.
+/// Returns a ClusterIP Service with TCP port 80 that selects `app: <name>`.
 pub fn service(name: &str) -> Service {
     Service {
         metadata: Some(metadata(name)),
@@ -256,7 +256,7 @@ pub fn by_number(number: i32) -> Option<IntOrString> {
     Some(IntOrString { value: Some(int_or_string::Value::Int(number)) })
 }
 
-/// A ready pod that no agent manages, labelled `app: <app>`.
+/// Returns a ready pod that is not bound to a node, labelled `app: <app>`.
 pub fn pod(name: &str, app: &str, address: &str) -> Pod {
     Pod {
         metadata: Some(ObjectMeta { labels: labels(&[("app", app)]), ..metadata(name) }),
@@ -280,7 +280,7 @@ pub fn pod_on(node: &str, name: &str, app: &str, address: &str) -> Pod {
     it
 }
 
-/// A client's, about service web.
+/// Returns a client-written Event about the Service `web`.
 pub fn event(name: &str) -> Event {
     let about = ObjectReference {
         kind: "Service".into(),
@@ -298,7 +298,7 @@ pub fn event(name: &str) -> Event {
     }
 }
 
-/// A hand-written slice of a service, with ready endpoints at port 5432, TCP.
+/// Returns an EndpointSlice for `service` with ready endpoints on TCP port 5432.
 pub fn slice(name: &str, service: &str, addresses: &[&str]) -> EndpointSlice {
     let endpoint = |address: &&str| SliceEndpoint { addresses: vec![(*address).into()], ..SliceEndpoint::default() };
     EndpointSlice {
@@ -310,7 +310,7 @@ pub fn slice(name: &str, service: &str, addresses: &[&str]) -> EndpointSlice {
     }
 }
 
-/// A bearer token of user bob.
+/// Returns a command that creates a bearer token for the user `bob`.
 pub fn put_user_token(id: &str) -> command::Kind {
     let token = UserToken { id: id.into(), user: "bob".into(), expires_at_ms: u64::MAX, ..UserToken::default() };
     let record = Some(AccessRecord { kind: Some(access_record::Kind::UserToken(token)) });

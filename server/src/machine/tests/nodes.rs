@@ -1,4 +1,4 @@
-//! Leases, silence, reports, graceful deletion, and networks that overlap.
+//! Tests for leases, pod reports, graceful deletion and network conflicts.
 
 use super::*;
 use fairlead_proto::internal::v1::LeaseEpoch;
@@ -7,7 +7,7 @@ fn ready_of(world: &World, pod: &str) -> Condition {
     condition(&world.pod(pod).status.unwrap().conditions, "Ready").cloned().unwrap_or_default()
 }
 
-/// Node n1 with a service and a pod on it, reported ready at 10.1.0.1.
+/// Returns a cluster with node n1, a Service, and a pod on n1 that is reported ready at 10.1.0.1.
 fn with_pod() -> World {
     let mut world = World::new();
     world.node_up("n1", "192.168.0.1");
@@ -21,7 +21,7 @@ fn with_pod() -> World {
 }
 
 #[test]
-fn a_node_that_says_hello_is_made_and_refreshed() {
+fn node_up_creates_and_updates_node() {
     let mut world = World::new();
     assert_eq!(world.node_up("n1", "192.168.0.1").outcome.effect(), WriteEffect::Created);
     let node = world.node("n1");
@@ -33,11 +33,11 @@ fn a_node_that_says_hello_is_made_and_refreshed() {
     assert_eq!(condition(&node.status.unwrap().conditions, "Ready").unwrap().status, "True");
     let lease = world.state().lease("n1").cloned().unwrap();
     assert_eq!((lease.expired, lease.grace_seconds), (false, 5));
-    // Nothing new: no revision, no epoch.
+    // An identical NodeUp changes neither the revision nor the epoch.
     let again = world.node_up("n1", "192.168.0.1");
     assert_eq!((again.outcome.effect(), again.changes.len()), (WriteEffect::Unchanged, 0));
     assert_eq!(world.state().lease("n1"), Some(&lease));
-    // A user's labels stay.
+    // Labels set by users are preserved.
     let labelled = change_metadata(&world.get(Kind::Node, "n1").unwrap(), |metadata| {
         metadata.labels.insert("rack".into(), "7".into());
     });
@@ -49,7 +49,7 @@ fn a_node_that_says_hello_is_made_and_refreshed() {
 }
 
 #[test]
-fn a_bad_hello_is_refused_with_every_problem() {
+fn invalid_node_up_reports_every_problem() {
     let mut world = World::new();
     let bad =
         NodeUp { addresses: vec!["x".into(), "10.0.0.1".into()], pod_cidr: "10.0.0.0/99".into(), ..NodeUp::default() };
@@ -59,7 +59,7 @@ fn a_bad_hello_is_refused_with_every_problem() {
 }
 
 #[test]
-fn silence_takes_the_nodes_pods_out_and_a_report_brings_them_back() {
+fn lease_expiry_marks_pods_unready_until_next_report() {
     let mut world = with_pod();
     let epoch = world.state().lease("n1").unwrap().epoch;
     let expired = world.expire("n1");
@@ -71,7 +71,7 @@ fn silence_takes_the_nodes_pods_out_and_a_report_brings_them_back() {
     let node = world.node("n1").status.unwrap();
     let ready = condition(&node.conditions, "Ready").unwrap();
     assert_eq!((ready.status.as_str(), ready.reason.as_str()), ("Unknown", "NodeStatusUnknown"));
-    // A report that was overtaken by the silence must not bring it back.
+    // A report that arrives after the expiry must not make the pod ready again.
     let late = world.report("p", |_| {}).outcome.rejection.unwrap();
     assert_eq!(late.code(), Code::Conflict);
     world.node_up("n1", "192.168.0.1");
@@ -82,14 +82,14 @@ fn silence_takes_the_nodes_pods_out_and_a_report_brings_them_back() {
 }
 
 #[test]
-fn only_the_observed_lease_expires() {
+fn expires_only_observed_lease_epoch() {
     let mut world = with_pod();
     let epoch = world.state().lease("n1").unwrap().epoch;
     let expire = |observed_lease| command::Kind::ExpireNode(ExpireNode { node: "n1".into(), observed_lease });
     assert_eq!(world.run(expire(epoch + 1)).outcome.effect(), WriteEffect::Unchanged);
     assert_eq!(world.run(expire(epoch)).outcome.effect(), WriteEffect::Configured);
     assert_eq!(world.run(expire(epoch)).outcome.effect(), WriteEffect::Unchanged);
-    // Not even a node that was deleted and came back shares an epoch with what it was.
+    // A node that is deleted and recreated gets a new epoch.
     world.delete(Kind::Node, "n1");
     assert_eq!(world.state().lease("n1"), None);
     world.node_up("n1", "192.168.0.1");
@@ -99,7 +99,7 @@ fn only_the_observed_lease_expires() {
 }
 
 #[test]
-fn a_report_sets_the_status_once() {
+fn pod_report_sets_status_idempotently() {
     let mut world = with_pod();
     let status = world.pod("p").status.unwrap();
     assert_eq!(
@@ -112,7 +112,7 @@ fn a_report_sets_the_status_once() {
     assert_eq!(started, since);
     let same = world.report("p", |_| {});
     assert_eq!((same.changes.len(), same.outcome.effect()), (0, WriteEffect::Unchanged));
-    // Another message is no transition; another status is.
+    // A new message preserves the transition time; a new status updates it.
     world.report("p", |report| report.message = "x".repeat(5000));
     assert_eq!(
         (ready_of(&world, "p").last_transition_time.as_str(), ready_of(&world, "p").message.len()),
@@ -130,7 +130,7 @@ fn a_report_sets_the_status_once() {
 }
 
 #[test]
-fn reports_about_what_isnt_the_nodes_are_passed_over() {
+fn ignores_inapplicable_pod_reports() {
     let mut world = with_pod();
     world.node_up("n2", "192.168.0.2");
     let unready = |report: &mut ReportedPod| report.ready = false;
@@ -162,16 +162,16 @@ fn reports_about_what_isnt_the_nodes_are_passed_over() {
     assert!(
         world.run(command::Kind::ReportPods(ReportPods { node: "n2".into(), pods: vec![foreign] })).changes.is_empty()
     );
-    // Terminated counts only for a pod that is being deleted.
+    // `terminated` removes a pod only if it is being deleted.
     world.report("p", |report| report.terminated = true);
     assert_eq!(ready_of(&world, "p").status, "False");
-    // An address that is none is kept out.
+    // An invalid address is ignored.
     world.report("p", |report| report.pod_ip = "nonsense".into());
     assert_eq!(world.pod("p").status.unwrap().pod_ip, "10.1.0.1");
 }
 
 #[test]
-fn many_reports_derive_a_service_once() {
+fn batched_reports_update_endpoints_once() {
     let mut world = with_pod();
     for name in ["q", "r"] {
         world.create(pod_on("n1", name, "web", &format!("10.1.0.{}", name.len() + usize::from(name.as_bytes()[0]))));
@@ -189,14 +189,14 @@ fn many_reports_derive_a_service_once() {
 }
 
 #[test]
-fn a_bound_pod_of_a_live_node_goes_gracefully() {
+fn pod_on_live_node_is_deleted_gracefully() {
     let mut world = with_pod();
     let deleted = world.run(delete_command(Kind::Pod, "p"));
     assert_eq!(deleted.outcome.effect(), WriteEffect::Terminating);
     let metadata = world.pod("p").metadata.unwrap();
     assert_eq!((metadata.deletion_grace_period_seconds, metadata.deletion_timestamp.is_empty()), (Some(30), false));
-    assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"], "terminating at once");
-    // Again, and slower: nothing changes. Sooner: brought forward.
+    assert_eq!(world.endpoints("web"), ["!~10.1.0.1:80/TCP"], "the endpoint is terminating immediately");
+    // Deleting again can shorten the grace period but not extend it.
     let again = |seconds| {
         let key = Some(key(Kind::Pod, "p").to_wire());
         command::Kind::Delete(Delete { key, grace_period_seconds: Some(seconds), ..Delete::default() })
@@ -210,7 +210,7 @@ fn a_bound_pod_of_a_live_node_goes_gracefully() {
 }
 
 #[test]
-fn without_a_live_agent_or_with_grace_zero_a_pod_goes_at_once() {
+fn pod_is_removed_immediately_without_agent_or_grace_period() {
     let now = command::Kind::Delete(Delete {
         key: Some(key(Kind::Pod, "p").to_wire()),
         grace_period_seconds: Some(0),
@@ -228,7 +228,7 @@ fn without_a_live_agent_or_with_grace_zero_a_pod_goes_at_once() {
     let mut unbound = World::new();
     unbound.create(pod("p", "web", "10.1.0.1"));
     assert_eq!(unbound.delete(Kind::Pod, "p"), WriteEffect::Deleted);
-    // One that was waiting for an agent that is no more.
+    // A terminating pod whose node's lease has since expired.
     let mut waiting = with_pod();
     assert_eq!(waiting.delete(Kind::Pod, "p"), WriteEffect::Terminating);
     waiting.expire("n1");
@@ -236,7 +236,7 @@ fn without_a_live_agent_or_with_grace_zero_a_pod_goes_at_once() {
 }
 
 #[test]
-fn a_stopped_pod_with_finalizers_waits_for_them_alone() {
+fn stopped_pod_waits_only_for_finalizers() {
     let mut world = with_pod();
     let held = change_metadata(&world.get(Kind::Pod, "p").unwrap(), |metadata| {
         metadata.finalizers = vec!["example.com/x".into()]
@@ -250,7 +250,7 @@ fn a_stopped_pod_with_finalizers_waits_for_them_alone() {
 }
 
 #[test]
-fn a_deleted_node_takes_its_lease_and_its_pods_endpoints() {
+fn deleting_node_removes_lease_and_endpoints() {
     let mut world = with_pod();
     let gone = world.run(delete_command(Kind::Node, "n1"));
     assert!(gone.touched.leases.contains("n1"));
@@ -268,7 +268,7 @@ fn up_with_cidr(world: &mut World, node: &str, address: &str, pod_cidr: &str) {
 }
 
 #[test]
-fn a_node_whose_pod_network_overlaps_is_kept_out_until_solved() {
+fn overlapping_pod_cidr_excludes_pods_until_resolved() {
     let mut world = World::new();
     world.create(service("web"));
     up_with_cidr(&mut world, "n1", "192.168.0.1", "10.1.0.0/16");
@@ -285,9 +285,9 @@ fn a_node_whose_pod_network_overlaps_is_kept_out_until_solved() {
     assert_eq!(
         world.endpoints("web"),
         ["10.1.1.1:80/TCP", "192.168.0.2:80/TCP"],
-        "the node's own address is not in doubt"
+        "the conflict does not affect the node's own address"
     );
-    // A user can't wish it away.
+    // A client cannot clear the condition.
     let mut wished = world.node("n2");
     wished.status.as_mut().unwrap().conditions.clear();
     world.run(status_command(wished));
@@ -298,7 +298,7 @@ fn a_node_whose_pod_network_overlaps_is_kept_out_until_solved() {
 }
 
 #[test]
-fn solving_one_overlap_may_leave_another() {
+fn resolving_cidr_conflict_can_leave_another() {
     let mut world = World::new();
     up_with_cidr(&mut world, "a", "192.168.0.1", "10.1.0.0/24");
     up_with_cidr(&mut world, "b", "192.168.0.2", "10.1.0.0/24");
@@ -310,7 +310,7 @@ fn solving_one_overlap_may_leave_another() {
 }
 
 #[test]
-fn an_address_that_two_nodes_have_serves_at_the_first() {
+fn first_pod_wins_address_conflict() {
     let mut world = World::new();
     world.create(service("web"));
     world.node_up("n1", "192.168.0.1");
@@ -330,7 +330,7 @@ fn an_address_that_two_nodes_have_serves_at_the_first() {
             && conflict.message.contains("\"n2\""),
         "{conflict:?}"
     );
-    // Forging the status doesn't help; the other's going does, in the same entry.
+    // Overwriting the status does not clear the conflict. Deleting the other pod does, in the same entry.
     world.run(status_command(pod_on("n1", "a-second", "web", "10.88.0.2")));
     assert_eq!(serving(&world), ["first"]);
     let now =
@@ -341,7 +341,7 @@ fn an_address_that_two_nodes_have_serves_at_the_first() {
 }
 
 #[test]
-fn a_node_that_comes_back_may_find_its_addresses_taken() {
+fn new_node_triggers_address_conflict_detection() {
     let mut world = World::new();
     world.create(service("web"));
     world.node_up("n1", "192.168.0.1");

@@ -1,11 +1,11 @@
-//! Random histories: whatever is asked of a small, crowded cluster, in whatever order, every law holds after each
-//! command (`laws`), and the same entries make the same state elsewhere.
+//! Property test with random command sequences on a small cluster, in which names and addresses often collide. Every
+//! invariant must hold after each command, and replaying the entries must yield the same state.
 
 use super::*;
 use fairlead_proto::v1::{HostReport, PodIp, SliceConditions};
 use proptest::prelude::*;
 
-/// A command in a universe small enough for everything to collide.
+/// Generates commands from a value space that is small enough to cause frequent collisions.
 pub fn commands() -> impl Strategy<Value = command::Kind> {
     prop_oneof![
         6 => (services(), 0..4_u8).prop_map(|(object, how)| write(object.into(), how)),
@@ -103,7 +103,8 @@ fn services() -> impl Strategy<Value = Service> {
     )
 }
 
-/// A policy, families in some order, or an IPv6 address: what a dual-stack cluster has, and others mostly refuse.
+/// Requests an IP family policy, the IPv6 family or an IPv6 address, depending on `variant`. A single-stack cluster
+/// rejects most of these.
 fn ask_for_stacks(spec: &mut ServiceSpec, which: u8) {
     let policy = match which {
         1 | 4 | 6 => Some("PreferDualStack"),
@@ -112,7 +113,7 @@ fn ask_for_stacks(spec: &mut ServiceSpec, which: u8) {
         _ => None,
     };
     spec.ip_family_policy = policy.map(str::to_owned);
-    // As admission has it: addresses are of the families that are named.
+    // Like admission, never combine an address with a family that contradicts it.
     let has_address = spec.cluster_ip.starts_with("10.");
     if matches!(which, 4 | 5) && !has_address {
         spec.ip_families = vec!["IPv6".into()];
@@ -160,7 +161,8 @@ fn records() -> impl Strategy<Value = Endpoints> {
     })
 }
 
-/// Of any service or none, with addresses and ports that records and pods have too, and the same one twice.
+/// Generates slices for any Service or none. Their addresses and ports may repeat and may collide with those of pods
+/// and Endpoints.
 fn slices() -> impl Strategy<Value = EndpointSlice> {
     let endpoints = prop::collection::vec((0..4_u8, any::<bool>(), any::<bool>()), 0..4);
     let ports = prop::collection::vec(prop::option::of(80..82_i32), 0..2);
@@ -234,7 +236,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, max_shrink_iters: 2000, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_law_holds_after_every_command(
+    fn invariants_hold_after_every_command(
         ranges in prop::sample::select(vec!["10.96.0.0/28", "10.96.0.0/28,fd00:96::/125", "fd00:96::/125,10.96.0.0/28"]),
         commands in prop::collection::vec((commands(), prop::option::of((0..3_u8, 1..5_u64))), 1..50),
     ) {
@@ -244,7 +246,7 @@ proptest! {
         for (kind, request) in commands {
             world.now_ms += 400;
             let request_id = request.map(|(client, sequence)| RequestId { client: format!("c{client}"), sequence, since: 0 });
-            // Any observed lease up to the newest one: some match.
+            // Replace some random epochs with the current one, so that some expiries take effect.
             let kind = match kind {
                 command::Kind::ExpireNode(expire) if expire.observed_lease > 20 => {
                     let observed_lease = world.state().lease(&expire.node).map_or(0, |lease| lease.epoch);

@@ -1,4 +1,4 @@
-//! Request ids, the clock, settings, and what is no command.
+//! Tests for request deduplication, the clock, cluster settings, malformed commands and loading records.
 
 use super::*;
 use crate::machine::dedupe::{CLIENTS, WRITES_PER_CLIENT};
@@ -18,7 +18,7 @@ fn code(applied: &Applied) -> Option<Code> {
 }
 
 #[test]
-fn a_retry_gets_the_first_outcome_and_the_object_as_it_is() {
+fn retry_returns_original_outcome_and_current_object() {
     let mut world = World::new();
     let first = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
     assert_eq!((code(&first), first.outcome.effect()), (None, WriteEffect::Created));
@@ -26,7 +26,7 @@ fn a_retry_gets_the_first_outcome_and_the_object_as_it_is() {
     let again = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
     assert_eq!(again.outcome, first.outcome);
     assert!(again.changes.is_empty());
-    // A rejected request was not executed: the same id is decided anew.
+    // A rejected request was not executed, so a retry with the same ID is evaluated afresh.
     let refused = world.run_entry(namespace_entry(request("c", 2, 0), "a"));
     assert_eq!((code(&refused), refused.touched), (Some(Code::AlreadyExists), TouchedRecords::default()));
     world.delete(Kind::Namespace, "a");
@@ -38,7 +38,7 @@ fn a_retry_gets_the_first_outcome_and_the_object_as_it_is() {
 }
 
 #[test]
-fn outcomes_beyond_the_bound_are_unknown_never_executed_twice() {
+fn retry_of_evicted_write_has_unknown_outcome() {
     let mut world = World::new();
     let last = WRITES_PER_CLIENT as u64 + 2;
     for sequence in 1..=last {
@@ -55,11 +55,11 @@ fn outcomes_beyond_the_bound_are_unknown_never_executed_twice() {
 }
 
 #[test]
-fn a_forgotten_client_is_told_so() {
+fn retry_from_evicted_session_has_unknown_outcome() {
     let mut snapshot = World::new().snapshot;
     let seen = snapshot.state.revision();
     let entry = |client: &str, sequence, since| {
-        // A write that changes nothing is remembered too.
+        // The outcome of a write that changes nothing is cached too.
         let kind = command::Kind::Put(Put { object: Some(Box::new(namespace("default").into())), ..Put::default() });
         Entry {
             request_id: request(client, sequence, since),
@@ -78,15 +78,15 @@ fn a_forgotten_client_is_told_so() {
     assert_eq!(snapshot.state.session_count(), CLIENTS);
     assert_eq!(snapshot.state.session("old"), None);
     let retry = |snapshot: &Snapshot, sequence, since| code(&snapshot.clone().apply(entry("old", sequence, since)));
-    assert_eq!(retry(&snapshot, 2, 0), Some(Code::UnknownOutcome), "a sequence above 1 had an earlier one");
-    assert_eq!(retry(&snapshot, 1, seen), Some(Code::UnknownOutcome), "it began before the floor");
+    assert_eq!(retry(&snapshot, 2, 0), Some(Code::UnknownOutcome), "a sequence number above 1 implies an earlier session");
+    assert_eq!(retry(&snapshot, 1, seen), Some(Code::UnknownOutcome), "the client started before the dedupe floor");
     let later = snapshot.state.dedupe_floor + 1;
-    assert_eq!(retry(&snapshot, 1, later), None, "it began after everything forgotten: executed");
+    assert_eq!(retry(&snapshot, 1, later), None, "a client that started after the dedupe floor is new");
     laws::records(&snapshot);
 }
 
 #[test]
-fn a_new_client_may_write_though_forgotten_ones_changed_nothing_at_the_newest_revision() {
+fn client_at_current_revision_can_write_despite_dedupe_floor() {
     let mut snapshot = World::new().snapshot;
     let version = command::Kind::SetMachineVersion(SetMachineVersion { version: 3 });
     snapshot.apply(Entry { command: Some(Command { kind: Some(version) }), ..Entry::default() });
@@ -102,12 +102,12 @@ fn a_new_client_may_write_though_forgotten_ones_changed_nothing_at_the_newest_re
         |client: &str, name: &str| Entry { request_id: request(client, 1, newest), ..namespace_entry(None, name) };
     assert_eq!(code(&snapshot.apply(write("new", "a"))), None);
     assert!(snapshot.state.revision() > newest);
-    // Now that something changed, it may have been one's own doing.
+    // The revision has advanced, possibly through an evicted write of this client.
     assert_eq!(code(&snapshot.apply(write("other", "b"))), Some(Code::UnknownOutcome));
 }
 
 #[test]
-fn malformed_request_ids_are_refused() {
+fn rejects_malformed_request_ids() {
     let mut world = World::new();
     assert_eq!(code(&world.run_entry(namespace_entry(request(&"x".repeat(65), 1, 0), "a"))), Some(Code::Invalid));
     assert_eq!(code(&world.run_entry(namespace_entry(request("c", 0, 0), "a"))), Some(Code::Invalid));
@@ -115,7 +115,7 @@ fn malformed_request_ids_are_refused() {
 }
 
 #[test]
-fn the_clock_never_goes_back() {
+fn clock_is_monotonic() {
     let mut world = World::new();
     world.run_entry(namespace_entry(None, "a"));
     let at = world.state().at_ms();
@@ -128,7 +128,7 @@ fn the_clock_never_goes_back() {
 }
 
 #[test]
-fn what_is_no_command_is_refused() {
+fn rejects_empty_commands() {
     let mut world = World::new();
     assert_eq!(code(&world.run_entry(Entry::default())), Some(Code::Unsupported));
     assert_eq!(
@@ -148,7 +148,7 @@ fn what_is_no_command_is_refused() {
 }
 
 #[test]
-fn a_cluster_is_made_once() {
+fn cluster_is_initialized_once() {
     let mut snapshot = Snapshot::default();
     let init = |id: &str, cidr: &str, ports: (u32, u32)| Entry {
         command: Some(Command {
@@ -177,7 +177,7 @@ fn a_cluster_is_made_once() {
 }
 
 #[test]
-fn members_and_the_machine_version() {
+fn sets_members_and_raises_machine_version() {
     let mut world = World::new();
     let set = |address: &str| {
         let member = fairlead_proto::internal::v1::Member {
@@ -203,7 +203,7 @@ fn members_and_the_machine_version() {
 }
 
 #[test]
-fn records_that_are_no_state_are_refused() {
+fn rejects_inconsistent_records() {
     let mut world = World::new();
     world.create(service("web"));
     let good: Vec<StateRecord> = world.snapshot.records().collect();
@@ -233,7 +233,7 @@ fn records_that_are_no_state_are_refused() {
 }
 
 #[test]
-fn storage_may_keep_a_session_in_pieces() {
+fn loads_session_from_partial_records() {
     let mut world = World::new();
     for sequence in 1..4 {
         world.run_entry(namespace_entry(request("c", sequence, 0), &format!("n{sequence}")));

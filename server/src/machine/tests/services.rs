@@ -1,4 +1,4 @@
-//! Allocation, families and what updates carry over.
+//! Tests for ClusterIP and NodePort allocation, address families, and the values that updates carry over.
 
 use super::*;
 
@@ -22,7 +22,7 @@ fn with_address(name: &str, address: &str) -> Service {
 }
 
 #[test]
-fn a_new_service_gets_an_address_of_the_dynamic_band_and_its_families() {
+fn new_service_gets_dynamic_address_and_default_family() {
     let mut world = World::new();
     world.create(service("web"));
     let spec = spec(&world, "web");
@@ -35,7 +35,7 @@ fn a_new_service_gets_an_address_of_the_dynamic_band_and_its_families() {
 }
 
 #[test]
-fn explicit_addresses() {
+fn validates_explicit_cluster_ips() {
     let taken = "Service \"b\" is invalid: spec.clusterIPs: Invalid value: [\"10.96.0.10\"]: failed to allocate IP 10.96.0.10: provided IP is already allocated";
     let outside = |address: &str| {
         format!(
@@ -51,13 +51,13 @@ fn explicit_addresses() {
     let (code, message) = world.refused(create_command(with_address("b", "fd00::1")));
     assert_eq!(code, Code::Invalid);
     assert!(message.contains("IPv6 is not configured on this cluster"), "{message}");
-    // Freed by the delete, to be had by the very next write.
+    // The deletion releases the address for the very next write.
     assert_eq!(world.delete(Kind::Service, "a"), WriteEffect::Deleted);
     world.create(with_address("b", "10.96.0.10"));
 }
 
 #[test]
-fn a_full_range_says_so_and_recovers() {
+fn reports_exhausted_ranges_and_recovers() {
     let mut world = World::with_ranges("10.96.0.0/29", (30_000, 30_001));
     for index in 0..6 {
         world.create(service(&format!("s{index}")));
@@ -83,7 +83,7 @@ fn a_full_range_says_so_and_recovers() {
 }
 
 #[test]
-fn a_thousand_services_share_nothing() {
+fn allocations_are_unique_across_thousand_services() {
     let mut snapshot = World::new().snapshot;
     for index in 0..1000 {
         let mut it = node_port_service(&format!("s{index}"), vec![port("", 80)]);
@@ -96,7 +96,7 @@ fn a_thousand_services_share_nothing() {
 }
 
 #[test]
-fn an_update_that_omits_allocated_values_keeps_them() {
+fn update_preserves_omitted_allocations() {
     let mut world = World::new();
     let ports = || vec![port("http", 80), port("https", 443)];
     world.create(service_with("web", |spec| {
@@ -122,7 +122,7 @@ fn an_update_that_omits_allocated_values_keeps_them() {
 }
 
 #[test]
-fn changing_the_type_takes_and_frees() {
+fn type_change_allocates_and_releases() {
     let mut world = World::new();
     world.create(service("web"));
     let address = spec(&world, "web").cluster_ip;
@@ -130,7 +130,7 @@ fn changing_the_type_takes_and_frees() {
     let with_port = spec(&world, "web");
     assert_eq!(with_port.cluster_ip, address);
     assert!(with_port.ports[0].node_port >= 30_000);
-    // As a read-modify-write does it: the whole object, only the type changed.
+    // Like a read-modify-write: send the whole object with only the type changed.
     world.update(service_with("web", |spec| *spec = ServiceSpec { r#type: "ClusterIP".into(), ..with_port.clone() }));
     let plain = spec(&world, "web");
     assert_eq!((plain.ports[0].node_port, plain.external_traffic_policy.as_str()), (0, ""));
@@ -146,7 +146,7 @@ fn changing_the_type_takes_and_frees() {
 }
 
 #[test]
-fn node_ports_by_number() {
+fn validates_explicit_node_ports() {
     let numbered =
         |name: &str, node_port: i32| node_port_service(name, vec![ServicePort { node_port, ..port("", 80) }]);
     let mut world = World::new();
@@ -162,7 +162,7 @@ fn node_ports_by_number() {
             "{message}"
         );
     }
-    // Two problems, both told.
+    // Both problems are reported.
     let both = node_port_service(
         "b",
         vec![ServicePort { node_port: 30_080, ..port("x", 80) }, ServicePort { node_port: 1, ..port("y", 81) }],
@@ -172,7 +172,7 @@ fn node_ports_by_number() {
 }
 
 #[test]
-fn ports_of_one_number_share_a_node_port_as_protocols_allow() {
+fn same_port_shares_node_port_across_protocols() {
     let mut world = World::new();
     let udp = |name: &str, number: i32| ServicePort { protocol: "UDP".into(), ..port(name, number) };
     world.create(node_port_service("dns", vec![port("tcp", 53), udp("udp", 53), port("other", 54)]));
@@ -180,13 +180,13 @@ fn ports_of_one_number_share_a_node_port_as_protocols_allow() {
     assert_eq!(ports[0].node_port, ports[1].node_port);
     assert_ne!(ports[0].node_port, ports[2].node_port);
     assert_eq!(world.state().node_ports().taken(), 2);
-    // A number given further down is found, not taken twice.
+    // An earlier port shares the NodePort that a later port requests explicitly.
     world.create(node_port_service("late", vec![port("tcp", 53), ServicePort { node_port: 30_053, ..udp("udp", 53) }]));
     assert_eq!(spec(&world, "late").ports[0].node_port, 30_053);
 }
 
 #[test]
-fn node_ports_move_among_the_ports_of_one_service() {
+fn node_ports_can_be_swapped_within_service() {
     let mut world = World::with_ranges("10.96.0.0/24", (30_000, 30_001));
     let ports = |one, two| {
         vec![ServicePort { node_port: one, ..port("a", 80) }, ServicePort { node_port: two, ..port("b", 81) }]
@@ -197,7 +197,7 @@ fn node_ports_move_among_the_ports_of_one_service() {
 }
 
 #[test]
-fn load_balancers_may_do_without_node_ports() {
+fn load_balancer_can_skip_node_port_allocation() {
     let mut world = World::new();
     let balancer = |name: &str, node_port: i32| {
         service_with(name, |spec| {
@@ -213,7 +213,7 @@ fn load_balancers_may_do_without_node_ports() {
 }
 
 #[test]
-fn headless_and_families() {
+fn family_defaults_and_errors_on_single_stack_cluster() {
     let headless = |name: &str, selector: bool| {
         service_with(name, |spec| {
             spec.cluster_ip = "None".into();
@@ -235,7 +235,7 @@ fn headless_and_families() {
         (hand.ip_families, hand.ip_family_policy.as_deref()),
         (vec!["IPv4".to_owned(), "IPv6".into()], Some("RequireDualStack"))
     );
-    // A headless service that gains a selector keeps what it has.
+    // A headless Service that gains a selector keeps its families.
     world.update(headless("hand", true));
     assert_eq!(spec(&world, "hand").ip_families, ["IPv4", "IPv6"]);
     let policy = |policy: &str| service_with("dual", |spec| spec.ip_family_policy = Some(policy.into()));
@@ -252,7 +252,7 @@ fn headless_and_families() {
 }
 
 #[test]
-fn a_cluster_of_ipv6() {
+fn allocates_in_ipv6_only_cluster() {
     let mut world = World::with_ranges("fd00:1::/112", (30_000, 30_010));
     world.create(service("web"));
     let spec = spec(&world, "web");
@@ -261,7 +261,7 @@ fn a_cluster_of_ipv6() {
 }
 
 #[test]
-fn the_address_of_a_service_is_judged_against_what_is() {
+fn cluster_ip_is_immutable() {
     let mut world = World::new();
     world.create(service("web"));
     let (code, message) = world.refused(update_command(with_address("web", "10.96.0.77")));
@@ -270,7 +270,7 @@ fn the_address_of_a_service_is_judged_against_what_is() {
 }
 
 #[test]
-fn a_finalizer_keeps_the_address_until_it_goes() {
+fn finalizer_retains_address_until_removal() {
     let mut world = World::new();
     let mut held = with_address("web", "10.96.0.10");
     held.metadata.as_mut().unwrap().finalizers = vec!["example.com/hold".into()];
@@ -279,6 +279,6 @@ fn a_finalizer_keeps_the_address_until_it_goes() {
     assert_eq!(world.refused(create_command(with_address("b", "10.96.0.10"))).0, Code::Invalid);
     let freed = world
         .update(change_metadata(&world.get(Kind::Service, "web").unwrap(), |metadata| metadata.finalizers.clear()));
-    assert_eq!(freed.metadata().revision, world.state().revision() - 1, "the service goes, then its endpoints");
+    assert_eq!(freed.metadata().revision, world.state().revision() - 1, "the Service is removed before its Endpoints");
     world.create(with_address("b", "10.96.0.10"));
 }

@@ -1,10 +1,10 @@
-//! What hand-written slices give to services.
+//! Tests for merging client-written EndpointSlices into Endpoints.
 
 use super::*;
 use crate::machine::slices::SERVICE_LABEL;
 use fairlead_proto::v1::{Endpoint, SliceConditions};
 
-/// A service without a selector.
+/// Returns a Service without a selector.
 fn plain(name: &str) -> Service {
     service_with(name, |spec| spec.selector.clear())
 }
@@ -29,14 +29,14 @@ fn by_hand(name: &str, addresses: &[&str]) -> Endpoints {
     }
 }
 
-/// A record as a client of the v1 form sends it back: without tags.
+/// Returns the Endpoints as a v1 client would write them back, without slice tags.
 fn untagged(record: &Endpoints) -> Endpoints {
     let bare = |endpoint: &Endpoint| Endpoint { slice: String::new(), ..endpoint.clone() };
     Endpoints { endpoints: record.endpoints.iter().map(bare).collect(), from_slices: false, ..record.clone() }
 }
 
 #[test]
-fn a_slice_and_the_record_it_feeds_are_one_entry() {
+fn slice_and_endpoints_change_in_one_entry() {
     let mut world = World::newest();
     world.create(plain("db"));
     assert_eq!(record(&world, "db"), None);
@@ -48,7 +48,7 @@ fn a_slice_and_the_record_it_feeds_are_one_entry() {
     assert!(made.from_slices && !made.derived && made.endpoints.iter().all(|endpoint| endpoint.slice == "db-1"));
     world.create(slice("db-0", "db", &["10.9.0.3"]));
     assert_eq!(world.endpoints("db"), ["10.9.0.3:5432/TCP", "10.9.0.2:5432/TCP", "10.9.0.1:5432/TCP"]);
-    // Only what of it counts for the record changes the record.
+    // A change that does not affect the endpoints leaves the Endpoints object untouched.
     let labelled = change_metadata(&world.get(Kind::EndpointSlice, "db-0").unwrap(), |metadata| {
         metadata.annotations = labels(&[("a", "b")]);
     });
@@ -56,11 +56,11 @@ fn a_slice_and_the_record_it_feeds_are_one_entry() {
     world.delete(Kind::EndpointSlice, "db-1");
     let gone = world.run(delete_command(Kind::EndpointSlice, "db-0"));
     assert_eq!(gone.changes.len(), 2);
-    assert_eq!(record(&world, "db"), None, "it was there for them");
+    assert_eq!(record(&world, "db"), None, "generated Endpoints are removed with the last slice");
 }
 
 #[test]
-fn a_slice_may_come_before_its_service_and_outlives_it() {
+fn slice_can_precede_and_outlive_its_service() {
     let mut world = World::newest();
     world.create(slice("db-1", "db", &["10.9.0.1"]));
     assert_eq!(record(&world, "db"), None);
@@ -73,11 +73,11 @@ fn a_slice_may_come_before_its_service_and_outlives_it() {
     let mut again = plain("db");
     again.metadata.as_mut().unwrap().uid = "uid-again".into();
     world.create(again);
-    assert_ne!(record(&world, "db").unwrap().metadata.unwrap().uid, uid, "it is another one's");
+    assert_ne!(record(&world, "db").unwrap().metadata.unwrap().uid, uid, "a recreated Service gets Endpoints with a new UID");
 }
 
 #[test]
-fn its_label_says_whose_it_is() {
+fn service_name_label_selects_service() {
     let mut world = World::newest();
     world.create(plain("a"));
     world.create(plain("b"));
@@ -90,7 +90,7 @@ fn its_label_says_whose_it_is() {
     bare.metadata.as_mut().unwrap().labels.clear();
     world.update(bare);
     assert_eq!((record(&world, "a"), record(&world, "b")), (None, None));
-    // Another namespace's service is another one.
+    // A slice does not apply to a Service in another namespace.
     world.create(namespace("other"));
     let mut elsewhere = slice("s", "a", &["10.9.0.1"]);
     elsewhere.metadata.as_mut().unwrap().namespace = "other".into();
@@ -99,14 +99,14 @@ fn its_label_says_whose_it_is() {
 }
 
 #[test]
-fn pods_and_slices_serve_together() {
+fn merges_pod_and_slice_endpoints() {
     let mut world = World::newest();
     world.create(service("web"));
     world.create(slice("old-host", "web", &["10.9.0.1"]));
     world.create(pod("p", "web", "10.1.0.1"));
     assert_eq!(world.endpoints("web"), ["10.1.0.1:80/TCP", "10.9.0.1:5432/TCP"]);
     assert!(record(&world, "web").unwrap().derived);
-    // A pod that a slice refers to is another endpoint than the pod's own.
+    // A slice endpoint that refers to a pod is independent of the endpoint derived from that pod.
     let mut refers = slice("old-host", "web", &["10.1.0.1"]);
     let target = ObjectReference { kind: "Pod".into(), name: "p".into(), ..ObjectReference::default() };
     refers.endpoints[0].target_ref = Some(target);
@@ -115,13 +115,13 @@ fn pods_and_slices_serve_together() {
     assert_eq!(world.endpoints("web"), ["10.1.0.1:5432/TCP"]);
     world.update(service_with("web", |spec| spec.selector.clear()));
     let left = record(&world, "web").unwrap();
-    assert!(!left.derived && !left.from_slices, "it belongs to the user, though it has nothing of its own");
+    assert!(!left.derived && !left.from_slices, "the Endpoints become user-managed even without own endpoints");
     world.update(service("web"));
     assert_eq!(world.endpoints("web"), ["10.1.0.1:5432/TCP"]);
 }
 
 #[test]
-fn what_an_endpoint_says_and_what_it_says_by_saying_nothing() {
+fn converts_slice_fields_and_applies_defaults() {
     let mut world = World::newest();
     world.create(plain("db"));
     let mut it = slice("s", "db", &["10.9.0.1", "10.9.0.2", "10.9.0.3"]);
@@ -146,11 +146,11 @@ fn what_an_endpoint_says_and_what_it_says_by_saying_nothing() {
 }
 
 #[test]
-fn a_hand_written_record_keeps_what_slices_give_and_takes_none_of_it() {
+fn manual_write_preserves_slice_endpoints_without_adopting_them() {
     let mut world = World::newest();
     world.create(plain("db"));
     world.create(slice("s", "db", &["10.9.0.1"]));
-    // Written over what only slices gave: what they give stays theirs.
+    // Overwriting generated Endpoints leaves the slice's endpoints attributed to the slice.
     let mut written = by_hand("db", &["10.9.0.1", "10.9.0.7"]);
     written.metadata.as_mut().unwrap().uid = record(&world, "db").unwrap().metadata.unwrap().uid;
     world.update(written);
@@ -160,9 +160,9 @@ fn a_hand_written_record_keeps_what_slices_give_and_takes_none_of_it() {
         (world.endpoints("db"), tags),
         (vec!["10.9.0.7:5432/TCP".into(), "10.9.0.1:5432/TCP".into()], vec!["", "s"])
     );
-    // Read and written back.
+    // Reading and writing back changes nothing.
     assert_eq!(world.run(update_command(untagged(&all))).changes, []);
-    // What was its own before a slice gave it too is still its own.
+    // An own endpoint remains one when a slice later provides it too.
     world.update(slice("s", "db", &["10.9.0.1", "10.9.0.7"]));
     let both = record(&world, "db").unwrap();
     assert_eq!(both.endpoints.len(), 3);
@@ -171,22 +171,23 @@ fn a_hand_written_record_keeps_what_slices_give_and_takes_none_of_it() {
     assert_eq!(world.endpoints("db"), ["10.9.0.7:5432/TCP"]);
     world.create(slice("s", "db", &["10.9.0.1"]));
     let gone = world.run(delete_command(Kind::Endpoints, "db"));
-    assert_eq!(gone.changes.len(), 2, "gone, and another one in its place");
+    assert_eq!(gone.changes.len(), 2, "the Endpoints are deleted and regenerated");
     assert!(record(&world, "db").unwrap().from_slices);
     assert_eq!(world.endpoints("db"), ["10.9.0.1:5432/TCP"]);
 }
 
 #[test]
-fn a_record_of_slices_alone_is_nobodys_to_delete_but_may_be_written() {
+fn generated_endpoints_can_be_updated_but_not_deleted() {
     let mut world = World::newest();
     world.create(plain("db"));
     for name in ["a", "b", "c", "d"] {
         world.create(slice(name, "db", &[]));
     }
-    let why = "endpoints \"db\" is forbidden: endpointslices give them: delete or change those instead (a, b, c)";
+    let why = "endpoints \"db\" is forbidden: they are generated from EndpointSlices; delete or change those instead \
+         (a, b, c)";
     assert_eq!(world.refused(delete_command(Kind::Endpoints, "db")), (Code::Forbidden, why.into()));
     let all = record(&world, "db").unwrap();
-    assert_eq!(world.run(update_command(untagged(&all))).changes, [], "nobody wrote anything");
+    assert_eq!(world.run(update_command(untagged(&all))).changes, [], "writing back unchanged Endpoints has no effect");
     assert!(record(&world, "db").unwrap().from_slices);
     let labelled = change_metadata(&world.get(Kind::Endpoints, "db").unwrap(), |metadata| {
         metadata.labels = labels(&[("mine", "true")]);
@@ -194,7 +195,7 @@ fn a_record_of_slices_alone_is_nobodys_to_delete_but_may_be_written() {
     world.update(labelled);
     assert!(!record(&world, "db").unwrap().from_slices);
     assert_eq!(world.delete(Kind::Endpoints, "db"), WriteEffect::Deleted);
-    // Tags of a client are nothing.
+    // Clients cannot forge slice tags: tagged endpoints are dropped and `from_slices` is cleared.
     let mut forged = by_hand("other", &["10.9.0.1", "10.9.0.2"]);
     forged.endpoints[0].slice = "a".into();
     forged.from_slices = true;
@@ -204,7 +205,7 @@ fn a_record_of_slices_alone_is_nobodys_to_delete_but_may_be_written() {
 }
 
 #[test]
-fn a_slice_of_a_record_without_a_service_leaves_it_alone() {
+fn slice_does_not_affect_endpoints_without_service() {
     let mut world = World::newest();
     world.create(by_hand("db", &["10.9.0.7"]));
     world.create(slice("s", "db", &["10.9.0.1"]));
@@ -214,7 +215,7 @@ fn a_slice_of_a_record_without_a_service_leaves_it_alone() {
 }
 
 #[test]
-fn a_namespace_takes_its_slices_along() {
+fn deleting_namespace_deletes_its_slices() {
     let mut world = World::newest();
     world.create(namespace("x"));
     let there = |mut object: Object| {
@@ -238,7 +239,7 @@ fn a_namespace_takes_its_slices_along() {
 }
 
 #[test]
-fn what_one_service_takes_is_bounded() {
+fn limits_total_slice_size_per_service() {
     let mut world = World::newest();
     world.create(plain("db"));
     let wide = |name: &str, endpoints: usize, ports: usize| {
@@ -256,14 +257,14 @@ fn what_one_service_takes_is_bounded() {
     assert!(why.contains("would have 20001 endpoints"), "{why}");
     world.create(wide("b", 100, 1));
     assert_eq!(world.refused(update_command(wide("b", 101, 1))).0, Code::Forbidden);
-    // Of another service, it may be as wide.
+    // The limit applies to each Service separately.
     let mut other = wide("b", 101, 1);
     other.metadata.as_mut().unwrap().labels = labels(&[(SERVICE_LABEL, "other")]);
     world.update(other);
 }
 
 #[test]
-fn what_it_is_may_not_change_and_what_it_says_counts_generations() {
+fn address_type_is_immutable_and_changes_increment_generation() {
     let mut world = World::newest();
     let made = world.create(slice("s", "db", &["10.9.0.1"]));
     assert_eq!(made.metadata().generation, 1);
@@ -276,7 +277,7 @@ fn what_it_is_may_not_change_and_what_it_says_counts_generations() {
     assert_eq!(
         world.update(slice("s", "other", &["10.9.0.2"])).metadata().generation,
         3,
-        "its label is what it is for"
+        "changing the Service label increments the generation"
     );
     let annotated = change_metadata(&world.get(Kind::EndpointSlice, "s").unwrap(), |metadata| {
         metadata.annotations = labels(&[("a", "b")]);
