@@ -1,7 +1,8 @@
-//! Asking the servers: one after the other until one answers, within the request's time.
+//! Retries and failover: sends a request to each server in turn until one responds or the request times out.
 //!
-//! Laws: a write is sent again only with its request id; once an attempt may have been executed, nothing but a server's
-//! answer about that very request ends in anything other than an unknown outcome.
+//! Invariants for [`RequestKind::Write`]:
+//! - Every retry carries the same request ID.
+//! - Once an attempt may have been executed, the outcome is reported as unknown unless a later response settles it.
 
 use crate::client::connect::{CONNECT, FOREVER, Link, Servers};
 use crate::client::failure::{self, Failure};
@@ -18,31 +19,34 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
-/// One attempt's time where there are other servers to ask.
+/// Timeout for one attempt when there are other servers to try.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(10);
-/// Servers that can't be connected to are tried again for this long; a typo should not take the whole request's time.
+/// How long to retry while no server accepts a connection. A mistyped address should fail well before the request
+/// timeout.
 const UNREACHABLE: Duration = Duration::from_secs(2);
-/// Pause after a round of all servers: from, to.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// An attempt with less time than this is not worth making: it would only blur what is known.
+/// Backoff after the first round over all servers. It doubles with each round.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+/// Maximum backoff between rounds.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Minimum time that must remain to start another attempt. A shorter one would likely time out with an unknown outcome.
 const SHORTEST: Duration = Duration::from_millis(100);
-/// What TLS says if the other side refuses a certificate.
+/// Text in the TLS error when the server rejects the client certificate.
 const TURNED_AWAY: &str = "received fatal alert";
-/// A server that leaves a read unanswered for this long may hang: the next one is asked, too.
+/// How long to wait for the response to a read before also sending it to the next server, in case the first one hangs.
 const HESITATION: Duration = Duration::from_secs(1);
 
-/// What is asked.
+/// The kind of a request, which determines how it is retried.
 pub(super) enum What {
-    /// Something that changes nothing: two servers may be asked at once.
+    /// A request without side effects. It may be in flight on several servers at once.
     Read,
-    /// Something that is done by one server at a time.
+    /// A request without a request ID that is sent to one server at a time. Retries are not deduplicated.
     Once,
-    /// A write with its name.
+    /// A write whose retries the servers deduplicate by this request ID.
     Write(RequestId),
 }
 
 impl What {
-    /// A write with its name; a dry run has none.
+    /// Returns the kind for a write. A dry run has no request ID and is treated as a read.
     pub(super) fn write(id: Option<RequestId>) -> Self {
         id.map_or(Self::Read, Self::Write)
     }
@@ -55,22 +59,25 @@ impl What {
     }
 }
 
-/// What one attempt came to.
+/// The result of one attempt on one server.
 pub(super) enum Attempt<A> {
+    /// The server responded successfully.
     Answer(A),
-    /// A server's last word.
+    /// The server returned an error that a retry would not fix.
     Refused(Status),
-    /// Nothing was executed; another attempt may help.
+    /// The request was not executed, and a retry may succeed.
     Again(String),
-    /// No connection.
+    /// No connection could be established, so the request was not executed.
     Unreachable(String),
-    /// It may have been executed.
+    /// The request may or may not have been executed.
     InDoubt(String),
 }
 
 impl Servers {
-    /// Asks one server after the other. Of a read that one leaves unanswered for a while the next one is asked, too: a server that
-    /// hangs, or its host, holds up nobody who would be answered elsewhere.
+    /// Sends a request to each server in turn until one succeeds, one rejects it, or the request times out.
+    ///
+    /// A read that gets no response within [`HEDGE_DELAY`] is also sent to the next server, so that a hung server or
+    /// host does not delay it.
     pub(super) async fn ask<Q: Clone, A>(
         &self,
         (request, what): (Q, What),
@@ -103,7 +110,7 @@ impl Servers {
                     return Err(refused(&status, doubt.filter(|_| what.id().is_some()), what.id()));
                 }
                 Attempt::Again(said) => (trouble, reached, told) = (said, true, true),
-                // What a server said tells more than that another one is gone, or that there was no time for an answer.
+                // A server's error is more informative than a connection failure or a timeout, so do not overwrite it.
                 Attempt::Unreachable(said) if !reached => trouble = said,
                 Attempt::Unreachable(_) => {}
                 Attempt::InDoubt(said) => {
@@ -122,8 +129,8 @@ impl Servers {
             }
             if round.is_multiple_of(self.addresses.len()) {
                 let rounds = u32::try_from(round / self.addresses.len()).unwrap_or(u32::MAX).min(8);
-                let pause = (PAUSE.0 * 2_u32.pow(rounds - 1)).min(PAUSE.1);
-                // The last attempt gets some time, too.
+                let pause = (INITIAL_BACKOFF * 2_u32.pow(rounds - 1)).min(MAX_BACKOFF);
+                // Leave enough time for a final attempt.
                 tokio::time::sleep(pause.min(left - SHORTEST)).await;
             }
         }
@@ -133,6 +140,7 @@ impl Servers {
         }
     }
 
+    /// Sends a request once to the server at `index` and classifies the result.
     pub(super) async fn attempt<A>(
         &self,
         index: usize,
@@ -146,7 +154,7 @@ impl Servers {
             Ok(Err(said)) => return Attempt::Unreachable(said),
             Err(_) => {
                 return Attempt::Unreachable(format!(
-                    "Unable to connect to the server: {address} did not answer in time"
+                    "Unable to connect to the server: timed out connecting to {address}"
                 ));
             }
         };
@@ -159,53 +167,54 @@ impl Servers {
             Ok(Err(status)) => status,
             Err(_) => {
                 return Attempt::InDoubt(format!(
-                    "Unable to get an answer: the server {address} did not answer within {:.1?}",
+                    "No response from the server {address} within {:.1?}",
                     patience
                 ));
             }
         };
         let problem = failure::problem(&status);
         if status.details().is_empty() && failure::words(&status).contains(TURNED_AWAY) {
-            // TLS 1.3 says so after the client believes to be connected; no request was looked at.
+            // With TLS 1.3, the rejection arrives after the client has finished its handshake. The server read no
+            // request.
             self.forget(index).await;
             return Attempt::Unreachable(format!(
-                "Unable to connect to the server: {address} does not take this certificate ({})",
+                "Unable to connect to the server: {address} rejected the client certificate ({})",
                 failure::words(&status)
             ));
         }
         if status.details().is_empty() {
-            // No word of the API: the connection broke, or something between us answered.
+            // Errors from the API carry details. Without them, the connection broke or a proxy responded.
             match status.code() {
                 Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal | Code::DeadlineExceeded => {
                     self.forget(index).await;
-                    // A server that speaks TLS hangs up on whoever doesn't, and on certificates of a retired authority.
+                    // A TLS server closes the connection on plaintext clients and on certificates from a retired CA.
                     let hint = if self.transport.is_tls() {
-                        "; if this goes on: is its certificate still accepted?"
+                        "; if this persists, check that the client certificate's CA has not been retired"
                     } else {
-                        "; does it speak TLS, and this is --insecure?"
+                        "; if the server uses TLS, connect without --insecure"
                     };
                     Attempt::InDoubt(format!(
-                        "Unable to get an answer: the server {address} broke off ({}){hint}",
+                        "Lost the connection to the server {address} before it responded ({}){hint}",
                         failure::words(&status)
                     ))
                 }
                 _ => Attempt::Refused(status),
             }
         } else if problem.unknown_outcome {
-            Attempt::InDoubt(format!("the server {address} says: {}", problem.message))
+            Attempt::InDoubt(format!("the server {address} reported: {}", problem.message))
         } else if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
             || problem.reason == "TooManyRequests"
         {
-            Attempt::Again(format!("The cluster can't answer: {} (asked {address})", problem.message))
+            Attempt::Again(format!("The cluster is unavailable: {} (reported by {address})", problem.message))
         } else {
             Attempt::Refused(status)
         }
     }
 
-    /// The connection to a server, made if need be.
+    /// Returns the cached connection to the server at `index`, connecting if there is none.
     async fn channel(&self, index: usize) -> Result<Channel, String> {
         let (Some(address), Some(slot)) = (self.addresses.get(index), self.channels.get(index)) else {
-            return Err("Unable to connect to the server: no server is given".to_owned());
+            return Err("Unable to connect to the server: no server address is configured".to_owned());
         };
         let mut slot = slot.lock().await;
         if let Some(channel) = slot.as_ref() {
@@ -231,14 +240,16 @@ impl Servers {
             && !accepts(&channel).await
         {
             return Err(unable(format!(
-                "it does not take this certificate, which expired at {ended}: an administrator makes another by `fairlead user create`, and every server keeps a fresh admin.yaml in its data directory"
+                "the client certificate was rejected because it expired at {ended}; ask an administrator to \
+                     issue a new one with `fairlead user create`, or use the current admin.yaml from a server's \
+                     data directory"
             )));
         }
         *slot = Some(channel.clone());
         Ok(channel)
     }
 
-    /// Drops a broken connection, so that the next attempt knows whether it could connect.
+    /// Drops a broken connection, so that the next attempt can distinguish a failure to connect from a lost response.
     async fn forget(&self, index: usize) {
         if let Some(slot) = self.channels.get(index) {
             *slot.lock().await = None;
@@ -246,8 +257,10 @@ impl Servers {
     }
 }
 
-/// A server looks at what is asked over a connection, whatever it says to it. With TLS 1.3 a client that is refused for its
-/// certificate believes to be connected, and could not tell whether its first request was executed.
+/// Returns true if the server accepts the client certificate. Any API response to a harmless request proves that.
+///
+/// With TLS 1.3, the handshake appears to succeed even if the certificate is rejected. Without this test, the client
+/// could not tell whether its first real request was executed.
 async fn accepts(channel: &Channel) -> bool {
     let mut client = AccessClient::new(channel.clone());
     match timeout(CONNECT, client.can_i(CanIRequest::default())).await {
@@ -257,8 +270,10 @@ async fn accepts(channel: &Channel) -> bool {
     }
 }
 
-/// A server's last word. After an attempt in doubt it is about the second one only, unless it is about the request
-/// itself.
+/// Converts a server's rejection into a [`Failure`].
+///
+/// If an earlier attempt of a write had an unknown outcome, the rejection applies only to the latest attempt and the
+/// outcome stays unknown. The exception is an invalid request, which every attempt would have had rejected.
 fn refused(status: &Status, doubt: Option<String>, write: Option<&RequestId>) -> Failure {
     let problem = failure::problem(status);
     match (doubt, write) {
@@ -272,7 +287,8 @@ fn refused(status: &Status, doubt: Option<String>, write: Option<&RequestId>) ->
 
 fn unknown(said: &str, id: &RequestId) -> String {
     format!(
-        "{said}. The write may or may not have happened; the same request id (client {}, sequence {}) may be retried and is executed at most once",
+        "{said}. The write may or may not have been applied; a retry with the same request ID (client {}, \
+             sequence {}) is executed at most once",
         id.client, id.sequence
     )
 }

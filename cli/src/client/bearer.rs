@@ -1,6 +1,6 @@
-//! A user's bearer token: where it is read from, and how it goes along with calls.
+//! Reads a user's bearer token and attaches it to gRPC calls.
 //!
-//! INVARIANT: a token is sent over TLS only, to servers that have shown a certificate of the cluster's CA.
+//! Invariant: a token is sent only over TLS, to servers with a certificate from the cluster's CA.
 
 use crate::client::failure::Failure;
 use fairlead_proto::tls::Transport;
@@ -12,28 +12,28 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-/// Largest file of a token, bytes; a token has 48.
+/// Maximum number of bytes read from a token file. A token is 48 bytes long.
 const MAX_FILE: u64 = 4 * 1024;
 
-/// Reads a token's file.
+/// Reads a bearer token from a file.
 ///
 /// # Errors
-/// It can't be read, or holds no token; with its path, never with what is in it.
+/// Fails if the file cannot be read or does not contain a token. The error names the path but never the contents.
 pub fn read(path: &Path) -> Result<UserToken, Failure> {
     let mut text = String::new();
     let opened = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE).read_to_string(&mut text));
-    opened.map_err(|error| Failure::local(format!("can't read the token in {}: {error}", path.display())))?;
+    opened.map_err(|error| Failure::local(format!("failed to read token file {}: {error}", path.display())))?;
     text.parse().map_err(|error| Failure::local(format!("{}: {error}", path.display())))
 }
 
-/// What goes along with every call: the token, and the trace that the call is part of.
+/// An [`Interceptor`] that adds the bearer token and the trace context to every call.
 #[derive(Clone, Default)]
 pub struct Along {
     authorization: Option<MetadataValue<Ascii>>,
 }
 
 impl Along {
-    /// Of calls over a transport.
+    /// Creates an interceptor for `transport`. The token is omitted unless the transport uses TLS.
     pub fn new(transport: &Transport, token: Option<&UserToken>) -> Self {
         let value = token.filter(|_| transport.is_tls()).and_then(|token| format!("Bearer {token}").parse().ok());
         let authorization = value.map(|mut value: MetadataValue<Ascii>| {
@@ -60,7 +60,7 @@ mod tests {
     use fairlead_proto::tls;
 
     #[test]
-    fn a_token_goes_over_tls_only_and_is_not_shown() {
+    fn token_is_sent_only_over_tls_and_redacted() {
         let token = UserToken { id: "0123456789".into(), secret: "0f".repeat(16) };
         let (key, _) = tls::certificate_request(&[]).unwrap();
         let ca =
@@ -79,10 +79,10 @@ mod tests {
     }
 
     #[test]
-    fn a_file_without_a_token_is_named_and_not_repeated() {
+    fn token_file_error_names_path_but_not_contents() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
-        assert!(read(&path).unwrap_err().text().contains("can't read the token in"));
+        assert!(read(&path).unwrap_err().text().contains("failed to read token file"));
         std::fs::write(&path, "hunter2\n").unwrap();
         let refused = read(&path).unwrap_err().text();
         assert!(refused.contains("no user's token") && refused.contains("token:") && !refused.contains("hunter2"));

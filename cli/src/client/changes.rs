@@ -1,13 +1,13 @@
-//! What differs between two manifests, path by path. Pure.
+//! Computes the field-level differences between two manifests. Pure.
 
 use serde_json::{Map, Value};
 
-/// What every write changes, and nobody asks for.
+/// Server-managed fields that are left out of the comparison.
 const UNSAID: [&str; 4] = ["metadata.resourceVersion", "metadata.generation", "metadata.managedFields", "metadata.uid"];
-/// Longest value shown, characters.
+/// Maximum length of a printed value, in characters.
 const LONGEST: usize = 80;
 
-/// Sentences such as `spec.ports[0].port: 80 → 81`, in the order of their paths.
+/// Returns one line per difference, such as `spec.ports[0].port: 80 → 81`, ordered by path.
 pub fn changes(old: &Value, new: &Value) -> Vec<String> {
     let mut found = Vec::new();
     walk(String::new(), (Some(old), Some(new)), &mut found);
@@ -20,7 +20,8 @@ fn walk(path: String, pair: (Option<&Value>, Option<&Value>), found: &mut Vec<St
     }
     match pair {
         (Some(Value::Object(old)), Some(Value::Object(new))) => fields(&path, (old, new), found),
-        // A first label is said as any other; an item of a list comes and goes as a whole.
+        // Report an added or removed map key by key, so that the first label looks like any other. Report a list item
+        // as a whole.
         (Some(Value::Object(old)), None) if !path.ends_with(']') => fields(&path, (old, &Map::new()), found),
         (None, Some(Value::Object(new))) if !path.ends_with(']') => fields(&path, (&Map::new(), new), found),
         (Some(Value::Array(old)), Some(Value::Array(new))) => {
@@ -37,7 +38,7 @@ fn fields(path: &str, (old, new): (&Map<String, Value>, &Map<String, Value>), fo
     names.sort();
     names.dedup();
     for name in names {
-        // A label's or an annotation's name may have dots.
+        // Label and annotation keys may contain dots, so quote them.
         let below = match (path.is_empty(), name.contains('.')) {
             (true, _) => name.clone(),
             (false, true) => format!("{path}[{name:?}]"),
@@ -64,7 +65,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn differences_are_said_by_path() {
+    fn reports_differences_by_path() {
         let old = json!({"metadata": {"name": "web", "resourceVersion": "1", "labels": {"a": "1", "x.io/b": "2"}},
             "spec": {"ports": [{"port": 80}, {"port": 90}], "type": "ClusterIP"}});
         let new = json!({"metadata": {"name": "web", "resourceVersion": "2", "labels": {"a": "1", "x.io/b": "3"}},

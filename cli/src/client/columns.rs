@@ -1,18 +1,18 @@
-//! `-o custom-columns`: HEADER:path pairs as a table.
+//! The `-o custom-columns` output format: a table defined by `HEADER:path` pairs.
 
 use crate::client::jsonpath::{Template, as_text};
 use crate::client::output::Shown;
 use crate::client::table::Aligner;
 
-/// Columns of one's own.
+/// User-defined columns, each with a header and a JSONPath [`Template`].
 #[derive(Debug)]
 pub struct Columns(Vec<(String, Template)>);
 
 impl Columns {
-    /// Parses `A:.path,B:.path`.
+    /// Parses a specification such as `A:.path,B:.path`.
     ///
     /// # Errors
-    /// kubectl's sentence.
+    /// Returns kubectl's message for a malformed specification or path.
     pub fn parse(spec: &str) -> Result<Self, String> {
         let mut columns = Vec::new();
         for part in split(spec) {
@@ -24,10 +24,10 @@ impl Columns {
         Ok(Self(columns))
     }
 
-    /// Parses a file of two lines: headers, and paths below them.
+    /// Parses a two-line file with the headers on the first line and the paths on the second.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Fails if there are no headers, the numbers of headers and paths differ, or a path is malformed.
     pub fn parse_file(text: &str) -> Result<Self, String> {
         let mut lines = text.lines();
         let headers: Vec<&str> = lines.next().unwrap_or_default().split_whitespace().collect();
@@ -46,10 +46,10 @@ impl Columns {
         columns.collect::<Result<_, String>>().map(Self)
     }
 
-    /// The table; what an object lacks is `<none>`.
+    /// Renders `objects` as a table. Missing fields appear as `<none>`.
     ///
     /// # Errors
-    /// A path fails on an object.
+    /// Fails if a path cannot be evaluated on an object.
     pub fn render(&self, objects: &[Shown], headers: bool) -> Result<String, String> {
         let mut rows = Vec::new();
         if headers {
@@ -67,7 +67,7 @@ impl Columns {
     }
 }
 
-/// Splits at commas that are in no brackets.
+/// Splits `spec` at the commas outside brackets and parentheses.
 fn split(spec: &str) -> Vec<&str> {
     let (mut parts, mut start, mut depth) = (Vec::new(), 0, 0_usize);
     for (at, c) in spec.char_indices() {
@@ -92,7 +92,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn columns_are_those_of_kubectl() {
+    fn custom_columns_match_kubectl() {
         let shown = |value| Shown { resource: &SERVICES, value };
         let objects = [
             shown(json!({"metadata": {"name": "web"}, "spec": {"ports": [{"port": 80}, {"port": 53}]}})),

@@ -1,7 +1,9 @@
-//! Which servers to ask: flags and variables, else the client configuration (a file in kubeconfig's shape), else a running
-//! `fairlead dev`, else loopback.
+//! Reads the client configuration (a file in kubeconfig format) and resolves which servers to use.
 //!
-//! Invariant: plaintext is spoken only where somebody asked for it, by --insecure or by the file's `insecure-plaintext`.
+//! In order of precedence: flags and environment variables, the client configuration, a running `fairlead dev`,
+//! loopback.
+//!
+//! Invariant: plaintext is used only if `--insecure` or the file's `insecure-plaintext` requests it.
 
 use crate::client::bearer;
 use crate::client::failure::Failure;
@@ -14,74 +16,74 @@ use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 
-/// Where a server is, if nobody says.
+/// Server address used when none is configured.
 const DEFAULT_SERVER: &str = "127.0.0.1:7400";
-/// Largest client configuration, bytes.
+/// Maximum size of a client configuration file, in bytes.
 const MAX_CONFIG: u64 = 1024 * 1024;
 
-/// The client configuration: kubeconfig's fields that we read.
+/// The client configuration: the subset of kubeconfig that the CLI reads.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct ClientConfig {
-    /// Servers by name.
+    /// Named clusters.
     pub clusters: Vec<NamedCluster>,
-    /// Contexts by name.
+    /// Named contexts.
     pub contexts: Vec<NamedContext>,
-    /// Users by name.
+    /// Named users.
     pub users: Vec<NamedUser>,
-    /// The context in force.
+    /// Name of the context to use unless `--context` is given.
     pub current_context: String,
 }
 
-/// A cluster and its name.
+/// An entry in the `clusters` list.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct NamedCluster {
     /// Name, unique in the file.
     pub name: String,
-    /// The cluster.
+    /// Connection settings for the cluster.
     pub cluster: Cluster,
 }
 
-/// Where a cluster's servers are.
+/// The server addresses and TLS settings of a cluster.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct Cluster {
-    /// `https://host:port`, several joined by commas.
+    /// Comma-separated server URLs, each `https://host:port`.
     pub server: String,
-    /// File of the CAs that the servers' certificates come from, PEM.
+    /// Path of a PEM file with the CAs that issue the server certificates.
     pub certificate_authority: String,
-    /// The same, base64.
+    /// The CAs as base64-encoded PEM. Takes precedence over `certificate_authority`.
     pub certificate_authority_data: String,
-    /// Ours: speak plaintext to them.
+    /// Connects without TLS. This field is a Fairlead extension to kubeconfig.
     pub insecure_plaintext: bool,
 }
 
-/// A user and its name.
+/// An entry in the `users` list.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct NamedUser {
     /// Name, unique in the file.
     pub name: String,
-    /// The user.
+    /// The user's credentials.
     pub user: User,
 }
 
-/// Who calls: a certificate and its key, or a token.
+/// A user's credentials: a client certificate and key, or a bearer token.
 #[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
 pub struct User {
-    /// File of the certificate, PEM.
+    /// Path of the client certificate, in PEM format.
     pub client_certificate: String,
-    /// The same, base64.
+    /// The certificate as base64-encoded PEM. Takes precedence over `client_certificate`.
     pub client_certificate_data: String,
-    /// File of the private key, PEM.
+    /// Path of the private key, in PEM format.
     pub client_key: String,
-    /// The same, base64.
+    /// The key as base64-encoded PEM. Takes precedence over `client_key`.
     pub client_key_data: String,
     /// A bearer token.
     pub token: String,
-    /// File of the token; it counts before `token`.
+    /// Path of a file with a bearer token. Takes precedence over `token`.
     #[serde(rename = "tokenFile")]
     pub token_file: String,
 }
@@ -95,7 +97,7 @@ impl User {
             return Ok(None);
         }
         let parsed = self.token.parse();
-        parsed.map(Some).map_err(|error| Failure::local(format!("the client configuration's token: {error}")))
+        parsed.map(Some).map_err(|error| Failure::local(format!("invalid token in the client configuration: {error}")))
     }
 }
 
@@ -105,17 +107,17 @@ impl std::fmt::Debug for User {
     }
 }
 
-/// A context and its name.
+/// An entry in the `contexts` list.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct NamedContext {
     /// Name, unique in the file.
     pub name: String,
-    /// The context.
+    /// The context's settings.
     pub context: Context,
 }
 
-/// A cluster, a user and a namespace.
+/// A combination of a cluster, a user and a default namespace.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Context {
@@ -123,47 +125,48 @@ pub struct Context {
     pub cluster: String,
     /// Name of a user.
     pub user: String,
-    /// Namespace in force; empty = "default".
+    /// Default namespace. Empty means `default`.
     pub namespace: String,
 }
 
-/// What a command works with.
+/// The servers, namespace and credentials that [`resolve`] selected for a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
-    /// host:port of each server, in the order to try.
+    /// The `host:port` of each server, in the order to try.
     pub servers: Vec<String>,
-    /// Namespace in force.
+    /// The effective namespace.
     pub namespace: String,
-    /// True if the command line named it: manifests may then not say another.
+    /// True if the namespace was given on the command line. Manifests must then not name a different one.
     pub namespace_given: bool,
-    /// Who calls, and whom it trusts; `None` = plaintext.
+    /// The trusted CAs and the client certificate, or `None` for plaintext.
     pub credentials: Option<Credentials>,
-    /// Who calls, if not by a certificate; never in plaintext.
+    /// The bearer token, if any. Always `None` for plaintext.
     pub token: Option<UserToken>,
 }
 
-/// What flags and variables say.
+/// Values from flags and environment variables, which override the client configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Given<'a> {
-    /// --server.
+    /// The value of `--server`.
     pub servers: &'a [String],
-    /// --insecure.
+    /// The value of `--insecure`.
     pub insecure: bool,
-    /// --context.
+    /// The value of `--context`.
     pub context: Option<&'a str>,
-    /// -n.
+    /// The value of `--namespace`.
     pub namespace: Option<&'a str>,
-    /// --token-file: whoever the file says counts for nothing then.
+    /// The value of `--token-file`. If set, the context's user is ignored.
     pub token_file: Option<&'a Path>,
 }
 
-/// Whom to trust and who calls.
+/// TLS credentials and an optional bearer token.
 type Held = (Credentials, Option<UserToken>);
 
-/// Decides what to work with.
+/// Combines the overrides with the client configuration into a [`Target`].
 ///
 /// # Errors
-/// A missing context or cluster, an address that is none, or plaintext that nobody asked for.
+/// Fails if the context, cluster or user does not exist, an address is malformed, a token would be sent in plaintext,
+/// or there is no CA and plaintext was not requested.
 pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target, Failure> {
     let empty = ClientConfig::default();
     let file = file.unwrap_or(&empty);
@@ -182,12 +185,13 @@ pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target,
         listed.split(',').map(str::trim).filter(|one| !one.is_empty()).map(address).collect::<Result<Vec<_>, _>>()?;
     if servers.is_empty() {
         return Err(Failure::local(
-            "no server is given: say --server HOST:PORT, or name one in the client configuration",
+            "no server address is configured; pass --server HOST:PORT or set `server` in the client configuration",
         ));
     }
     if insecure && given.token_file.is_some() {
         return Err(Failure::local(
-            "a token is never sent in plaintext: say --token-file or speak plaintext (--insecure, insecure-plaintext), not both",
+            "a token is never sent in plaintext; --token-file cannot be combined with --insecure or \
+                 insecure-plaintext",
         ));
     }
     let held = match cluster.zip(context) {
@@ -197,7 +201,9 @@ pub fn resolve(given: &Given<'_>, file: Option<&ClientConfig>) -> Result<Target,
     };
     if !insecure && held.is_none() {
         return Err(Failure::local(format!(
-            "nothing says whom to trust at {}: give a client configuration with the cluster's CA and a certificate (--config FILE or FAIRLEAD_CONFIG; a first server writes one to admin.yaml in its data directory), or say --insecure to speak plaintext. To try Fairlead without a cluster, start `fairlead dev` first",
+            "no client configuration with a CA certificate found for {}; pass --config FILE or set \
+                 FAIRLEAD_CONFIG (the first server writes admin.yaml to its data directory), or pass --insecure \
+                 to connect without TLS. To try Fairlead without a cluster, start `fairlead dev` first",
             servers.join(",")
         )));
     }
@@ -216,7 +222,8 @@ impl ClientConfig {
         found.map(|one| Some(&one.context)).ok_or_else(|| Failure::local(format!("context {name:?} does not exist")))
     }
 
-    /// Of a cluster and a user, or a token's file instead of that; `None` = no CA is named.
+    /// Loads the cluster's CA and the user's credentials. `token_file`, if given, replaces the user. Returns `None` if
+    /// the cluster has no CA.
     fn credentials(&self, cluster: &Cluster, user: &str, token_file: Option<&Path>) -> Result<Option<Held>, Failure> {
         let ca = pem(&cluster.certificate_authority_data, &cluster.certificate_authority)?;
         if ca.is_empty() {
@@ -242,7 +249,7 @@ impl ClientConfig {
     }
 }
 
-/// A configuration for kubectl: one cluster at a URL, one user, one context.
+/// Builds a kubeconfig for kubectl with one cluster at `url`, one user and one context.
 #[must_use]
 pub fn kubeconfig(url: &str, target: &Target) -> Value {
     let (mut cluster, mut user) = (json!({"server": url}), json!({}));
@@ -266,11 +273,11 @@ pub fn kubeconfig(url: &str, target: &Target) -> Value {
     })
 }
 
-/// host:port of "host:port", "https://host:port" or "http://host:port".
+/// Extracts `host:port` from `host:port`, `https://host:port` or `http://host:port`.
 fn address(text: &str) -> Result<String, Failure> {
     let bare = text.strip_prefix("https://").or_else(|| text.strip_prefix("http://")).unwrap_or(text);
     let bare = bare.trim_end_matches('/');
-    let bad = || Failure::local(format!("server {text:?} is not HOST:PORT"));
+    let bad = || Failure::local(format!("invalid server address {text:?}: expected HOST:PORT"));
     let (host, port) = bare.rsplit_once(':').ok_or_else(bad)?;
     let bare_v6 = host.contains(':') && !(host.starts_with('[') && host.ends_with(']'));
     if host.is_empty() || bare_v6 || host.contains(['/', '@', ' ']) || port.parse::<u16>().is_err() {
@@ -279,10 +286,10 @@ fn address(text: &str) -> Result<String, Failure> {
     Ok(bare.to_owned())
 }
 
-/// Reads a client configuration. Names of other files in it are relative to its own folder.
+/// Reads a client configuration. Relative paths in it are resolved against the file's directory.
 ///
 /// # Errors
-/// The file can't be read, or is not one; with its path.
+/// Fails if the file cannot be read or is not a client configuration. The error names the path.
 pub fn read(path: &Path) -> Result<ClientConfig, Failure> {
     let mut config: ClientConfig =
         serde_json::from_value(read_value(path)?).map_err(|error| not_one(path, &error.to_string()))?;
@@ -301,27 +308,28 @@ pub fn read(path: &Path) -> Result<ClientConfig, Failure> {
     Ok(config)
 }
 
-/// PEM that is given itself, in base64, or by the name of its file.
+/// Returns the PEM text from base64 `data` or, if that is empty, from `file`. Returns an empty string if both are
+/// empty.
 fn pem(data: &str, file: &str) -> Result<String, Failure> {
     if !data.is_empty() {
         let decoded = BASE64.decode(data.trim().as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         return decoded.ok_or_else(|| {
-            Failure::local("the client configuration holds a certificate or key that is not base64 of PEM")
+            Failure::local("a certificate or key in the client configuration is not valid base64-encoded PEM")
         });
     }
     if file.is_empty() {
         return Ok(String::new());
     }
-    std::fs::read_to_string(file).map_err(|error| Failure::local(format!("can't read {file}: {error}")))
+    std::fs::read_to_string(file).map_err(|error| Failure::local(format!("failed to read {file}: {error}")))
 }
 
-/// Reads a client configuration as it is, with what others keep in it.
+/// Reads a client configuration as untyped JSON, preserving the fields that other tools store in it.
 ///
 /// # Errors
-/// The file can't be read, or is not one; with its path.
+/// Fails if the file cannot be read, is too large or is not a YAML mapping. The error names the path.
 pub fn read_value(path: &Path) -> Result<Value, Failure> {
     let unreadable = |error: std::io::Error| {
-        Failure::local(format!("can't read the client configuration {}: {error}", path.display()))
+        Failure::local(format!("failed to read the client configuration {}: {error}", path.display()))
     };
     let mut text = String::new();
     std::fs::File::open(path)
@@ -330,28 +338,28 @@ pub fn read_value(path: &Path) -> Result<Value, Failure> {
         .read_to_string(&mut text)
         .map_err(unreadable)?;
     if text.len() as u64 > MAX_CONFIG {
-        return Err(not_one(path, "it is larger than 1 MiB"));
+        return Err(not_one(path, "the file is larger than 1 MiB"));
     }
     let value: Value = serde_saphyr::from_str(&text).map_err(|error| not_one(path, &error.to_string()))?;
     match value {
         Value::Null => Ok(json!({})),
         Value::Object(_) => Ok(value),
-        _ => Err(not_one(path, "it is not a mapping")),
+        _ => Err(not_one(path, "the top level is not a mapping")),
     }
 }
 
 fn not_one(path: &Path, problem: &str) -> Failure {
-    Failure::local(format!("{} is not a client configuration: {problem}", path.display()))
+    Failure::local(format!("{} is not a valid client configuration: {problem}", path.display()))
 }
 
-/// Writes a client configuration, whole or not at all, readable by its owner only.
+/// Atomically writes a client configuration that only its owner can read.
 ///
 /// # Errors
-/// The file can't be written; with its path.
+/// Fails if the file cannot be written. The error names the path.
 pub fn write_value(path: &Path, value: &Value) -> Result<(), Failure> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let unwritable = |error: std::io::Error| {
-        Failure::local(format!("can't write the client configuration {}: {error}", path.display()))
+        Failure::local(format!("failed to write the client configuration {}: {error}", path.display()))
     };
     let mut staged = path.as_os_str().to_owned();
     staged.push(format!(".{}.new", std::process::id()));
@@ -372,7 +380,7 @@ pub fn write_value(path: &Path, value: &Value) -> Result<(), Failure> {
     written.map_err(unwritable)
 }
 
-/// A configuration with one context, `dev`, of plaintext servers.
+/// Builds a client configuration with one context, `dev`, that connects to `servers` in plaintext.
 pub fn dev_config(servers: &[String]) -> Value {
     let urls: Vec<String> = servers.iter().map(|server| format!("http://{server}")).collect();
     json!({
@@ -415,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_beat_the_context_which_beats_loopback() {
+    fn flags_override_context_and_context_overrides_default() {
         let nothing = Given { insecure: true, ..Given::default() };
         let target = resolve(&nothing, None).unwrap();
         assert_eq!(
@@ -437,12 +445,12 @@ mod tests {
     }
 
     #[test]
-    fn plaintext_has_to_be_asked_for() {
+    fn plaintext_requires_opt_in() {
         let two = Given { context: Some("two"), ..Given::default() };
         let refused = resolve(&two, Some(&file())).unwrap_err().text();
         assert!(refused.contains("--insecure") && refused.contains("h3:7400"), "{refused}");
         assert!(resolve(&Given { insecure: true, ..two }, Some(&file())).is_ok());
-        // The file's word for its own servers is no word for others.
+        // `insecure-plaintext` applies only to the servers that the file lists.
         let servers = ["h9:1".to_owned()];
         assert!(resolve(&Given { servers: &servers, ..Given::default() }, Some(&file())).is_err());
     }
@@ -450,7 +458,7 @@ mod tests {
     const SECURE: &str = "clusters:\n- name: a\n  cluster: {server: 'https://h1:7400', certificate-authority: ca.pem}\n- name: p\n  cluster: {server: 'http://h2:7400', insecure-plaintext: true}\ncontexts:\n- {name: cert, context: {cluster: a, user: cert}}\n- {name: token, context: {cluster: a, user: token}}\n- {name: file, context: {cluster: a, user: file}}\n- {name: bad, context: {cluster: a, user: bad}}\n- {name: lost, context: {cluster: a, user: none}}\n- {name: plain, context: {cluster: p, user: token}}\nusers:\n- {name: cert, user: {client-certificate: own.pem, client-key: own.pem}}\n- {name: token, user: {token: flu1.0000000001.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f}}\n- {name: file, user: {tokenFile: own.token, token: ignored}}\n- {name: bad, user: {token: hunter2}}\n";
 
     #[test]
-    fn a_token_is_the_files_or_the_one_of_the_flag_and_never_goes_in_plaintext() {
+    fn token_comes_from_flag_or_config_and_requires_tls() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("client.yaml");
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
@@ -470,7 +478,7 @@ mod tests {
         assert_eq!(target("cert", None, false), said("CA", "OWN", None));
         assert_eq!(target("token", None, false), said("CA", "", Some("0000000001")));
         assert_eq!(target("file", None, false), said("CA", "", Some("0000000002")));
-        // Who names a token means it, and not the certificate that is there as well.
+        // `--token-file` overrides the context's user, including its certificate.
         for context in ["cert", "token", "file", "bad", "lost"] {
             assert_eq!(target(context, Some(&flag), false), said("CA", "", Some("0000000003")), "{context}");
         }
@@ -482,14 +490,14 @@ mod tests {
         }
         let refused = target("bad", None, false).unwrap_err();
         assert!(refused.contains("no user's token") && !refused.contains("hunter2"), "{refused}");
-        // A token says nothing about whom to trust.
+        // A token alone provides no CA with which to verify the server.
         let servers = ["h9:1".to_owned()];
         let given = Given { servers: &servers, token_file: Some(&flag), ..Given::default() };
-        assert!(resolve(&given, None).unwrap_err().text().contains("nothing says whom to trust"));
+        assert!(resolve(&given, None).unwrap_err().text().contains("no client configuration with a CA"));
     }
 
     #[test]
-    fn what_is_missing_or_wrong_is_named() {
+    fn rejects_unknown_names_and_malformed_addresses() {
         for (given, says) in [
             (Given { context: Some("none"), insecure: true, ..Given::default() }, "context \"none\" does not exist"),
             (Given { context: Some("lost"), insecure: true, ..Given::default() }, "cluster \"none\" does not exist"),
@@ -528,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn what_dev_writes_can_be_read() {
+    fn dev_config_round_trips_and_invalid_files_fail() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("client.yaml");
         assert!(read(&path).unwrap_err().text().contains("client.yaml"));
@@ -539,6 +547,6 @@ mod tests {
         assert!(read(&path).unwrap_err().text().contains("not a mapping"));
         std::fs::write(&path, "a: [\n").unwrap();
         assert!(read(&path).is_err());
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no staged file is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "a temporary file was left behind");
     }
 }

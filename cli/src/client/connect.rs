@@ -1,4 +1,6 @@
-//! The servers as one: what they can be asked. A read is at least as fresh as everything this process has seen.
+//! The gRPC calls that the CLI makes, on a pool of interchangeable servers.
+//!
+//! Object reads never return state older than a revision that this process has already seen.
 
 use crate::client::ask::{ATTEMPT, Attempt, What};
 use crate::client::bearer::Along;
@@ -27,30 +29,38 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-/// Time for one connection to be made.
+/// Timeout for establishing one connection.
 pub(super) const CONNECT: Duration = Duration::from_secs(3);
-/// No limit was asked for.
+/// A timeout long enough to stand for "no timeout".
 pub(super) const FOREVER: Duration = Duration::from_secs(7 * 86_400);
 
-/// The servers, as one.
+/// A client for a cluster's servers that connects lazily, retries and fails over between them.
 pub struct Servers {
     pub(super) addresses: Vec<String>,
     pub(super) transport: Transport,
     pub(super) along: Along,
+    /// The cached connection to each server, in the order of `addresses`.
     pub(super) channels: Vec<Mutex<Option<Channel>>>,
+    /// Index of the server to try next.
     pub(super) current: AtomicUsize,
     pub(super) limit: Duration,
-    /// When this client's certificate ended, by its own clock.
+    /// When the client certificate expired, if it has according to the local clock.
     pub(super) expired: Option<Timestamp>,
     consistency: Consistency,
+    /// The random client part of this process's request IDs.
     client: String,
+    /// The sequence number of the latest request ID.
     sequence: AtomicU64,
+    /// The value of `latest_revision` at the first write. Every request ID carries it, so that a server that has
+    /// evicted this client's record can still distinguish a retry from a first attempt.
     since: OnceLock<u64>,
+    /// The highest revision seen in an object response.
     seen: AtomicU64,
 }
 
 impl Servers {
-    /// Servers to be asked in this order, with a token if there is one; requests take at most `limit` (0 = no limit).
+    /// Creates a pool that tries `addresses` in order. `timeout` limits each request, including retries; zero means no
+    /// limit.
     pub fn new(addresses: &[String], (transport, token): (Transport, Option<UserToken>), limit: Duration) -> Self {
         Self {
             addresses: addresses.to_vec(),
@@ -68,19 +78,20 @@ impl Servers {
         }
     }
 
-    /// Reads are content with what the server that is asked has: it may be old, and needs no quorum.
+    /// Makes reads use the contacted server's local state, which may be stale but needs no quorum.
     #[must_use]
     pub fn stale(self) -> Self {
         Self { consistency: Consistency::Local, ..self }
     }
 
-    /// With a certificate that ended then: no server may take it.
+    /// Records when the client certificate expired. If set, each new connection first tests whether the server accepts
+    /// it.
     #[must_use]
     pub fn expired(self, at: Option<Timestamp>) -> Self {
         Self { expired: at, ..self }
     }
 
-    /// One server alone, which has `limit` to answer.
+    /// Returns a pool with the same credentials that contains only `address` and uses `timeout` for requests.
     pub fn only(&self, address: &str, limit: Duration) -> Self {
         Self {
             along: self.along.clone(),
@@ -89,10 +100,10 @@ impl Servers {
         }
     }
 
-    /// One object.
+    /// Gets one object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn get(&self, mut request: GetRequest) -> Result<ObjectResponse, Failure> {
         request.min_revision = self.seen.load(Ordering::Relaxed);
         request.consistency = self.consistency.into();
@@ -102,10 +113,10 @@ impl Servers {
         Ok(answer)
     }
 
-    /// One page.
+    /// Lists one page of objects.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn list(&self, mut request: ListRequest) -> Result<ListResponse, Failure> {
         request.min_revision = self.seen.load(Ordering::Relaxed);
         request.consistency = self.consistency.into();
@@ -115,10 +126,10 @@ impl Servers {
         Ok(answer)
     }
 
-    /// Creates.
+    /// Creates an object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn create(&self, mut request: CreateRequest) -> Result<ObjectResponse, Failure> {
         let id = self.name_write(&mut request.options);
         self.written(
@@ -126,10 +137,10 @@ impl Servers {
         )
     }
 
-    /// Applies.
+    /// Applies a manifest, creating or updating its object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn apply(&self, mut request: ApplyRequest) -> Result<ObjectResponse, Failure> {
         let id = self.name_write(&mut request.options);
         self.written(
@@ -137,10 +148,10 @@ impl Servers {
         )
     }
 
-    /// Replaces.
+    /// Replaces an object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn update(&self, mut request: UpdateRequest) -> Result<ObjectResponse, Failure> {
         let id = self.name_write(&mut request.options);
         self.written(
@@ -148,10 +159,10 @@ impl Servers {
         )
     }
 
-    /// Deletes.
+    /// Deletes an object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the write is rejected, no server is available, or the outcome is unknown.
     pub async fn delete(&self, mut request: DeleteRequest) -> Result<ObjectResponse, Failure> {
         let id = self.name_write(&mut request.options);
         self.written(
@@ -159,22 +170,22 @@ impl Servers {
         )
     }
 
-    /// Members and nodes.
+    /// Returns the status of the members and nodes.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn status(&self) -> Result<StatusResponse, Failure> {
         self.ask((StatusRequest {}, What::Read), async |channel, request| cluster(channel).status(request).await).await
     }
 
-    /// Waits at most `limit` until every live node has acknowledged a revision.
+    /// Waits up to `timeout` for every live node to acknowledge `revision`, and returns the last response.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time. Nodes that are still behind are not an error.
     pub async fn wait_programmed(&self, revision: u64, limit: Duration) -> Result<WaitProgrammedResponse, Failure> {
         let deadline = Instant::now() + limit;
         loop {
-            // A server bounds its wait, and one attempt here is bounded: ask in steps.
+            // Both the server's wait and a single attempt have time limits, so wait in shorter steps.
             let step = deadline.saturating_duration_since(Instant::now()).min(ATTEMPT / 2).min(self.limit / 2);
             let request =
                 WaitProgrammedRequest { revision, timeout_ms: u64::try_from(step.as_millis()).unwrap_or(u64::MAX) };
@@ -187,10 +198,10 @@ impl Servers {
         }
     }
 
-    /// What the nodes' kernels hold, or what came of trying to reach services.
+    /// Queries the nodes' data planes, or runs a connectivity test if `request.reach` is set.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn dataplane(&self, request: DataplaneRequest) -> Result<DataplaneResponse, Failure> {
         let call = async |channel, request: DataplaneRequest| match request.reach {
             None => cluster(channel).dataplane(request).await,
@@ -199,18 +210,18 @@ impl Servers {
         self.ask((request, What::Once), call).await
     }
 
-    /// What an object was.
+    /// Returns the past revisions of an object.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn revisions(&self, request: RevisionsRequest) -> Result<RevisionsResponse, Failure> {
         self.ask((request, What::Read), async |channel, request| objects(channel).revisions(request).await).await
     }
 
-    /// A question or change about who may do what.
+    /// Makes a call to the `Access` service, which manages tokens, certificates and role bindings.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn access<Q: Clone, A>(
         &self,
         request: Q,
@@ -219,10 +230,10 @@ impl Servers {
         self.ask((request, What::Once), async |channel, request| call(AccessClient::new(channel), request).await).await
     }
 
-    /// A change of the members.
+    /// Makes a call to the `Members` service, which changes the cluster's membership.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn members<Q: Clone, A>(
         &self,
         request: Q,
@@ -231,18 +242,18 @@ impl Servers {
         self.ask((request, What::Once), async |channel, request| call(MembersClient::new(channel), request).await).await
     }
 
-    /// The recent past.
+    /// Returns recent events.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn history(&self, request: HistoryRequest) -> Result<HistoryResponse, Failure> {
         self.ask((request, What::Read), async |channel, request| cluster(channel).history(request).await).await
     }
 
-    /// Opens a stream of answers.
+    /// Starts a server-streaming call. Only opening the stream is retried.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn stream<Q: Clone, A>(
         &self,
         request: Q,
@@ -254,18 +265,18 @@ impl Servers {
     /// Opens a watch.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request is rejected or no server responds in time.
     pub async fn watch(&self, request: WatchRequest) -> Result<Streaming<WatchResponse>, Failure> {
         self.ask((request, What::Once), async |channel, request| objects(channel).watch(request).await).await
     }
 
-    /// Turns to the next server, after a stream from the current one was cut.
+    /// Makes the next server the current one, after a failed attempt or an interrupted stream.
     pub fn turn(&self) {
         let next = (self.current.load(Ordering::Relaxed) + 1) % self.addresses.len().max(1);
         self.current.store(next, Ordering::Relaxed);
     }
 
-    /// How each server is doing, or why it doesn't say.
+    /// Queries all servers concurrently and returns each address with its diagnostics or an error message.
     pub async fn diagnose(&self) -> Vec<(String, Result<DiagnoseResponse, String>)> {
         let deadline = Instant::now() + self.limit.min(ATTEMPT);
         let asked = self.addresses.iter().enumerate().map(|(index, address)| async move {
@@ -284,6 +295,7 @@ impl Servers {
         self.seen.fetch_max(revision, Ordering::Relaxed);
     }
 
+    /// Records the revision of a successful write and passes the result through.
     fn written(&self, answer: Result<ObjectResponse, Failure>) -> Result<ObjectResponse, Failure> {
         if let Ok(answer) = &answer {
             self.saw(answer.revision);
@@ -291,7 +303,7 @@ impl Servers {
         answer
     }
 
-    /// Gives a write its request id; a dry run needs none.
+    /// Assigns a new request ID to a write and returns it. Returns `None` for a dry run, which needs none.
     fn name_write(&self, options: &mut Option<WriteOptions>) -> Option<RequestId> {
         let options = options.get_or_insert_default();
         if options.dry_run {
@@ -305,7 +317,7 @@ impl Servers {
     }
 }
 
-/// A connection whose calls say who sends them, and the trace that they are part of.
+/// A connection that adds the bearer token and the trace context to every call.
 pub type Link = InterceptedService<Channel, Along>;
 
 fn objects(link: Link) -> ObjectsClient<Link> {

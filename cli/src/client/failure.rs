@@ -1,57 +1,59 @@
-//! What a verb can fail with, how kubectl words it, and the exit code it ends with.
+//! Command errors, with kubectl's wording and the exit code for each.
 //!
-//! Not a log: a failure is printed once, on standard error, where the process ends. Invariant: an unknown outcome is
-//! never shown as anything else, and always ends with exit code 3.
+//! A [`Failure`] is printed once, to standard error, when the process exits.
+//!
+//! Invariant: an unknown outcome is always reported as unknown, with exit code 3.
 
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
 use std::collections::BTreeSet;
 use tonic::{Code, Status};
 
-/// Exit code of a write whose outcome nobody knows.
+/// Exit code for a write whose outcome is unknown.
 pub const UNKNOWN_OUTCOME: u8 = 3;
 
-/// Exit code of a check that could not look.
+/// Exit code for a check or comparison that could not run.
 pub const NOT_RUN: u8 = 2;
 
-/// Why a verb failed.
+/// The reason a command failed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Failure {
-    /// A server answered with a problem.
+    /// A server rejected the request.
     Server(Box<Problem>),
-    /// A server refused, but an earlier attempt of the same write may still be executed.
+    /// A server rejected a retry, but an earlier attempt of the same write may still be executed.
     Doubtful(Box<Problem>, String),
-    /// The write may or may not have happened; the sentence names its request id.
+    /// The write may or may not have been executed. The message includes its request ID.
     Unknown(String),
-    /// No server could be reached; a whole sentence.
+    /// No server was available. The message is printed without a prefix.
     Connection(String),
-    /// Anything that this process found itself: usage, files, time-outs. Printed after `error: `.
+    /// An error detected by the CLI itself, such as bad usage, an unreadable file or a timeout. Printed after `error:
+    /// `.
     Local(String),
-    /// A sentence printed as it is.
+    /// A message that is printed verbatim.
     Plain(String),
-    /// Several at once, each on its own line.
+    /// Several failures, printed one per line.
     Many(Vec<Failure>),
-    /// Nothing could be looked at, which says nothing about what should have been.
+    /// The inner failure prevented a check or comparison from running, so there is no result.
     NotRun(Box<Failure>),
-    /// The reason was printed before.
+    /// The error has already been printed, or needs no message.
     Silent,
 }
 
 impl Failure {
-    /// A failure of this process.
+    /// Creates a [`Failure::Local`].
     pub fn local(message: impl Into<String>) -> Self {
         Self::Local(message.into())
     }
 
-    /// From a gRPC status: its detail, or what its code says.
+    /// Creates a [`Failure::Server`] from a gRPC status.
     pub fn from_status(status: &Status) -> Self {
         Self::Server(Box::new(problem(status)))
     }
 
-    /// The failures as one; `Ok` if there are none.
+    /// Combines `failures` into one result.
     ///
     /// # Errors
-    /// The failures.
+    /// Fails unless `failures` is empty.
     pub fn all(mut failures: Vec<Self>) -> Result<(), Self> {
         match failures.len() {
             0 => Ok(()),
@@ -60,22 +62,22 @@ impl Failure {
         }
     }
 
-    /// True for "no such object".
+    /// Returns true if the object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Server(problem) if problem.reason == "NotFound")
     }
 
-    /// True if somebody else wrote in between.
+    /// Returns true for a conflict, such as a concurrent write or a failed precondition.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Server(problem) if problem.reason == "Conflict")
     }
 
-    /// True if the events asked for are no longer kept.
+    /// Returns true if the requested revision is no longer in the history.
     pub fn is_expired(&self) -> bool {
         matches!(self, Self::Server(problem) if problem.reason == "Expired")
     }
 
-    /// Says at which file it happened: `error when creating "STDIN": …`.
+    /// Prefixes the message with the manifest's source, as in `error when creating "STDIN": …`.
     #[must_use]
     pub fn at_source(self, verb: &str, source: &str) -> Self {
         if source.is_empty() {
@@ -95,7 +97,7 @@ impl Failure {
         }
     }
 
-    /// How the process ends.
+    /// Returns the process exit code for this failure.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Unknown(_) | Self::Doubtful(..) => UNKNOWN_OUTCOME,
@@ -105,7 +107,7 @@ impl Failure {
         }
     }
 
-    /// The text for standard error, without a final newline.
+    /// Returns the text for standard error, without a trailing newline.
     pub fn text(&self) -> String {
         match self {
             Self::Server(problem) if problem.reason == "Invalid" => invalid(problem),
@@ -114,7 +116,7 @@ impl Failure {
         }
     }
 
-    /// One of several, as kubectl lists them.
+    /// Formats the failure as kubectl does in a list of several errors.
     fn line(&self) -> String {
         match self {
             Self::Server(problem) => server(problem),
@@ -129,7 +131,7 @@ impl Failure {
     }
 }
 
-/// The problem that a status carries; made up from its code if it carries none.
+/// Returns the [`Problem`] in the status details, or builds one from the code and message if there is none.
 pub fn problem(status: &Status) -> Problem {
     if let Ok(problem) = Problem::decode(status.details())
         && !problem.reason.is_empty()
@@ -160,7 +162,7 @@ fn server(problem: &Problem) -> String {
     format!("Error from server ({}): {}", problem.reason, problem.message)
 }
 
-/// `The Service "web" is invalid: …`, the causes one a line if there are several.
+/// Formats a validation error as `The Service "web" is invalid: …`, with one line per cause if there are several.
 fn invalid(problem: &Problem) -> String {
     let Some(key) = &problem.key else {
         return format!("The request is invalid: {}", problem.message);
@@ -180,7 +182,7 @@ fn invalid(problem: &Problem) -> String {
     }
 }
 
-/// What a status says, and its innermost reason.
+/// Returns the status message followed by its root cause, if it has one.
 #[must_use]
 pub fn words(status: &Status) -> String {
     match std::error::Error::source(status) {
@@ -190,7 +192,7 @@ pub fn words(status: &Status) -> String {
     }
 }
 
-/// The innermost reason of an error, which is what a person can act on.
+/// Returns the message of the innermost source of `error`, which is usually the actionable one.
 #[must_use]
 pub fn causes(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_objects_read_as_kubectl_prints_them() {
+    fn validation_errors_match_kubectl() {
         let one = refused(&[Invalid::required("spec.ports", "")]);
         assert_eq!(one.text(), "The Service \"web\" is invalid: spec.ports: Required value");
         let two = refused(&[
@@ -243,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn other_problems_have_their_reason_in_brackets() {
+    fn server_errors_show_reason_in_parentheses() {
         let status = Status::not_found("services \"none\" not found");
         let failure = Failure::from_status(&status);
         assert!(failure.is_not_found());
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_ends_with_three_whatever_else_failed() {
+    fn unknown_outcome_exit_code_takes_precedence() {
         let unknown = Failure::Unknown("no answer".into());
         assert_eq!(unknown.text(), "error: the outcome is unknown: no answer");
         assert_eq!(Failure::Many(vec![Failure::local("x"), unknown]).exit_code(), UNKNOWN_OUTCOME);

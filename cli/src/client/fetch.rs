@@ -1,5 +1,6 @@
-//! Objects from the servers as they are shown: by name, by list, EndpointSlices with those that are rendered from endpoints, and
-//! what wide tables need beside them.
+//! Fetches objects for display, by name or by list, along with the extra data that wide tables need.
+//!
+//! EndpointSlices include both the stored ones and those rendered from Endpoints.
 
 use crate::client::Session;
 use crate::client::failure::Failure;
@@ -14,46 +15,46 @@ use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::v1::{GetRequest, HistoryEvent, HistoryRequest, Kind, ListRequest, Object, Problem};
 use serde_json::{Value, json};
 
-/// Objects a page, unless --chunk-size says.
+/// Objects per page unless `--chunk-size` is given.
 pub const CHUNK: u32 = 500;
 
-/// Which objects of a type.
+/// Selects which objects of a resource type to fetch.
 #[derive(Clone, Debug, Default)]
 pub struct Filter {
-    /// Empty = all namespaces.
+    /// The namespace. Empty means all namespaces.
     pub namespace: String,
-    /// -l.
+    /// The label selector (`-l`).
     pub labels: String,
-    /// --field-selector.
+    /// The field selector (`--field-selector`).
     pub fields: String,
-    /// Objects a page; 0 = all at once.
+    /// Objects per page. Zero disables paging.
     pub chunk: u32,
-    /// As they were then, if by name; 0 = now.
+    /// The revision at which to read named objects. Zero means the latest.
     pub revision: u64,
 }
 
-/// What a command line selects.
+/// The objects that a command line selects, and the errors for those that could not be fetched.
 pub struct Selected {
-    /// Objects, in the order of the command line.
+    /// The objects, in command-line order.
     pub objects: Vec<Shown>,
-    /// Names that failed.
+    /// One error for each name or manifest that failed.
     pub failures: Vec<Failure>,
 }
 
 impl Session {
-    /// One object.
+    /// Gets the stored object at `key`.
     ///
     /// # Errors
-    /// [`Failure`]; `NotFound` if there is none.
+    /// Fails if the request fails, with `NotFound` if the object does not exist.
     pub async fn object(&self, key: &Key) -> Result<Object, Failure> {
         let answer = self.servers.get(GetRequest { key: Some(key.to_wire()), ..GetRequest::default() }).await?;
-        answer.object.ok_or_else(|| Failure::local("the server answered without an object"))
+        answer.object.ok_or_else(|| Failure::local("the server's response contains no object"))
     }
 
-    /// One object of a resource type, as it is shown.
+    /// Gets the named object in the session's namespace, for display.
     ///
     /// # Errors
-    /// [`Failure`]; `NotFound` if there is none.
+    /// Fails if a request fails, with `NotFound` if the object does not exist.
     pub async fn named(&self, resource: &'static Resource, name: &str) -> Result<Shown, Failure> {
         if !resource.is_stored() {
             let filter = Filter { namespace: self.namespace.clone(), ..Filter::default() };
@@ -72,19 +73,19 @@ impl Session {
         Ok(Shown { resource, value: manifest::render(&object) })
     }
 
-    /// One object of a resource type as it was at a revision.
+    /// Gets the named object as it was at `revision`, for display.
     ///
     /// # Errors
-    /// [`Failure`]; `NotFound` if there was none then.
+    /// Fails if the request fails, with `NotFound` if the object did not exist at that revision.
     pub async fn past(&self, resource: &'static Resource, name: &str, revision: u64) -> Result<Shown, Failure> {
         let key = Key::new(resource.must_be_stored()?.kind, self.namespace.as_str(), name);
         Ok(Shown { resource, value: manifest::render(&self.at(&key, revision).await?) })
     }
 
-    /// Every object of a resource type that a filter lets through.
+    /// Lists the objects of a resource type that match `filter`, for display.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if a request fails or a selector is invalid.
     pub async fn list(&self, resource: &'static Resource, filter: &Filter) -> Result<Vec<Shown>, Failure> {
         if resource.kind == Kind::Event {
             let events = self.events(&filter.namespace, None).await?;
@@ -92,7 +93,7 @@ impl Session {
         }
         let mut objects = self.stored(resource, filter).await?;
         if let Some(from) = resource.rendered_from() {
-            // Slices have labels and names of their own: they are filtered when they are rendered.
+            // Rendered slices have their own labels and names, so the selectors are applied after rendering.
             let all = Filter { labels: String::new(), fields: String::new(), ..filter.clone() };
             objects.extend(self.stored(from, &all).await?);
         }
@@ -109,10 +110,10 @@ impl Session {
         Ok(shown)
     }
 
-    /// The stored objects behind a list, page by page.
+    /// Lists the stored objects that match `filter`, fetching every page.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if a request fails.
     pub async fn stored(&self, resource: &Resource, filter: &Filter) -> Result<Vec<Object>, Failure> {
         let mut request = ListRequest {
             kind: resource.kind as i32,
@@ -132,19 +133,19 @@ impl Session {
         }
     }
 
-    /// The recent past, oldest first.
+    /// Returns recent events, oldest first, optionally only those for `key`.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the request fails.
     pub async fn events(&self, namespace: &str, key: Option<&Key>) -> Result<Vec<HistoryEvent>, Failure> {
         let request = HistoryRequest { namespace: namespace.to_owned(), key: key.map(Key::to_wire), limit: 0 };
         Ok(self.servers.history(request).await?.events)
     }
 
-    /// What a command line selects: names, or everything of its types.
+    /// Fetches the named objects and the whole resource types in `targets`.
     ///
     /// # Errors
-    /// A list that failed as a whole; names fail one by one.
+    /// Fails if a list fails or no server is available. Server errors for single names go into [`Selection::failures`].
     pub async fn select(&self, targets: &Targets, filter: &Filter) -> Result<Selected, Failure> {
         let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
         for (resource, name) in &targets.named {
@@ -164,10 +165,11 @@ impl Session {
         Ok(selected)
     }
 
-    /// The objects that manifests name.
+    /// Fetches the objects that the manifests in `files` identify.
     ///
     /// # Errors
-    /// A file can't be read, or the servers can't be asked; objects fail one by one.
+    /// Fails if a file cannot be read or no server is available. Errors for single objects go into
+    /// [`Selection::failures`].
     pub async fn select_files(&self, files: &Files, verb: &str) -> Result<Selected, Failure> {
         let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
         for document in files.documents(verb)? {
@@ -186,11 +188,12 @@ impl Session {
         Ok(selected)
     }
 
-    /// What the rows of a table need beside their objects. Nodes are asked for only if a cell shows them, and unknown
-    /// if they can't be had.
+    /// Fetches the endpoint counts and node status that table rows need in addition to their objects.
+    ///
+    /// Node status is requested only if a column shows it, and is left unknown if that request fails.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if the Endpoints cannot be listed.
     pub async fn beside(&self, objects: &[Shown], wide: bool) -> Result<Beside, Failure> {
         let mut beside = Beside::default();
         let services = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
@@ -225,10 +228,11 @@ fn named(mut all: Vec<Shown>, name: &str) -> Option<Shown> {
     Some(all.swap_remove(at))
 }
 
-/// An object as its resource type shows it: itself, or its slices that the filter lets through.
+/// Converts a stored object for display as `resource`: either the object itself, or the EndpointSlices rendered from it
+/// that match `filter`.
 ///
 /// # Errors
-/// A selector that makes no sense.
+/// Fails if a selector is invalid.
 pub fn render(resource: &'static Resource, object: &Object, filter: &Filter) -> Result<Vec<Shown>, Failure> {
     if object.object_kind() == resource.kind {
         return Ok(vec![Shown { resource, value: manifest::render(object) }]);
@@ -251,7 +255,7 @@ pub fn render(resource: &'static Resource, object: &Object, filter: &Filter) -> 
     Ok(shown)
 }
 
-/// A field selector on what every object has.
+/// Evaluates a field selector. Only `metadata.name` and `metadata.namespace` are supported.
 fn fields_match(selector: &str, value: &Value) -> Result<bool, String> {
     for term in selector.split(',').filter(|term| !term.is_empty()) {
         let (field, wanted, equal) =
@@ -272,14 +276,14 @@ fn fields_match(selector: &str, value: &Value) -> Result<bool, String> {
     Ok(true)
 }
 
-/// "No such object", as a server would say it.
+/// Builds a `NotFound` error with the server's wording.
 pub fn missing(resource: &Resource, name: &str) -> Failure {
     let group = if resource.group.is_empty() { String::new() } else { format!(".{}", resource.group) };
     let message = format!("{}{group} {name:?} not found", resource.plural);
     Failure::Server(Box::new(Problem { reason: "NotFound".into(), message, ..Problem::default() }))
 }
 
-/// An event of the recent past in the shape of a Kubernetes Event.
+/// Converts a [`HistoryEvent`] to a Kubernetes Event manifest.
 pub fn event_manifest(event: &HistoryEvent) -> Value {
     let key = event.key.as_ref().map(Key::from_wire);
     let (kind, namespace, name) =
@@ -311,7 +315,7 @@ mod tests {
     use fairlead_proto::v1::{Endpoints, ObjectMeta};
 
     #[test]
-    fn slices_are_filtered_by_their_own_labels_and_names() {
+    fn filters_slices_by_their_own_labels_and_names() {
         let metadata = ObjectMeta { name: "web".into(), namespace: "default".into(), ..ObjectMeta::default() };
         let object = Object::from(Endpoints { metadata: Some(metadata), derived: true, ..Endpoints::default() });
         let count = |labels: &str, fields: &str| {

@@ -1,7 +1,7 @@
-//! `-f`: manifests from files, folders and standard input, each document with where it came from.
+//! Reads the manifests given with `-f` from files, directories and standard input, and records the source of each.
 //!
-//! Nothing is sent from here. Sizes are bounded; a file that can't be read or understood stops the verb before it has
-//! changed anything.
+//! Input sizes are limited. All input is read before any request is sent, so an unreadable or malformed file stops the
+//! command before it changes anything.
 
 use crate::client::Session;
 use crate::client::failure::Failure;
@@ -14,34 +14,34 @@ use serde_json::Value;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// Deepest folder that -R reads.
+/// Maximum directory depth that `-R` descends to.
 const DEEPEST: usize = 32;
 
-/// Where manifests come from.
+/// Flags that select manifest files.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Files {
-    /// File or folder with manifests; - = standard input
+    /// Manifest file or directory; use - for standard input
     #[arg(short, long, value_name = "FILE", value_delimiter = ',')]
     pub filename: Vec<String>,
-    /// Read folders in folders, too
+    /// Also read the subdirectories of directories given with -f
     #[arg(short = 'R', long)]
     pub recursive: bool,
 }
 
-/// A manifest and where it came from.
+/// A manifest and its source.
 #[derive(Clone, Debug)]
 pub struct Document {
     /// The manifest.
     pub value: Value,
-    /// A path, or STDIN.
+    /// The file path, or `STDIN`.
     pub source: String,
 }
 
 impl Files {
-    /// Every document, in order.
+    /// Reads all documents, in order.
     ///
     /// # Errors
-    /// The first file that can't be read or understood; no document at all.
+    /// Fails at the first file that cannot be read or parsed, or if there are no documents.
     pub fn documents(&self, verb: &str) -> Result<Vec<Document>, Failure> {
         if self.filename.is_empty() {
             return Err(Failure::local("must specify -f"));
@@ -74,11 +74,11 @@ impl Files {
         Ok(documents)
     }
 
-    /// Reads a folder's manifests in the order of their names; how many files there were.
+    /// Reads the manifests in a directory in name order, and returns the number of files read.
     fn folder(&self, path: &Path, depth: usize, documents: &mut Vec<Document>) -> Result<usize, Failure> {
         let unreadable = |error: std::io::Error| Failure::local(format!("error reading {}: {error}", path.display()));
         if depth > DEEPEST {
-            return Err(Failure::local(format!("{} is more than {DEEPEST} folders deep", path.display())));
+            return Err(Failure::local(format!("error reading {}: directories are nested more than {DEEPEST} levels deep", path.display())));
         }
         let entries = std::fs::read_dir(path).map_err(unreadable)?;
         let mut paths: Vec<PathBuf> =
@@ -115,10 +115,10 @@ fn read(from: impl Read, source: &str) -> Result<String, Failure> {
         .map_err(|error| Failure::local(format!("error reading {source}: {error}")))?;
     if bytes.len() > MAX_DOCUMENT {
         return Err(Failure::local(format!(
-            "error reading {source}: it is larger than {MAX_DOCUMENT} bytes: split it into several files"
+            "error reading {source}: the input is larger than {MAX_DOCUMENT} bytes; split it into several files"
         )));
     }
-    String::from_utf8(bytes).map_err(|_| Failure::local(format!("error parsing {source}: it is not UTF-8 text")))
+    String::from_utf8(bytes).map_err(|_| Failure::local(format!("error parsing {source}: the input is not UTF-8 text")))
 }
 
 fn parse(text: &str, source: &str, documents: &mut Vec<Document>) -> Result<(), Failure> {
@@ -129,10 +129,10 @@ fn parse(text: &str, source: &str, documents: &mut Vec<Document>) -> Result<(), 
 }
 
 impl Document {
-    /// The resource type and the key that the manifest names, in the namespace in force.
+    /// Returns the manifest's resource type and key. The namespace defaults to the session's.
     ///
     /// # Errors
-    /// An unknown kind, or another namespace than the command line's; in kubectl's words.
+    /// Returns kubectl's message if the kind is missing or unknown, or if the namespace conflicts with `--namespace`.
     pub fn identify(&self, session: &Session) -> Result<(&'static Resource, Key), Failure> {
         let (version, title) = (text(&self.value, "/apiVersion"), text(&self.value, "/kind"));
         let (name, namespace) = (text(&self.value, "/metadata/name"), text(&self.value, "/metadata/namespace"));
@@ -144,7 +144,7 @@ impl Document {
         let resource = manifest::kind_by_name(title).map(Resource::of);
         let Some(resource) = resource.filter(|resource| resource.api_version() == version) else {
             return Err(Failure::Plain(format!(
-                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {title:?} in version {version:?}\nFairlead knows Namespace, Node, Pod, Service and Endpoints of v1, and EndpointSlice of discovery.k8s.io/v1",
+                "error: resource mapping not found for name: {name:?} namespace: {namespace:?} from {:?}: no matches for kind {title:?} in version {version:?}\nFairlead supports Namespace, Node, Pod, Service and Endpoints in v1, and EndpointSlice in discovery.k8s.io/v1",
                 self.source
             )));
         };
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_read_by_name_and_extension() {
+    fn reads_directories_in_name_order_by_extension() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         std::fs::create_dir(root.join("deep")).unwrap();
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_before_anything_is_sent() {
+    fn rejects_missing_or_malformed_input() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| {
             let path = dir.path().join(name);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_is_identified_or_refused() {
+    fn identifies_valid_documents_and_rejects_others() {
         let session = Session {
             servers: Servers::new(&[], Default::default(), Default::default()),
             namespace: "team".into(),

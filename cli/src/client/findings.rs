@@ -1,24 +1,24 @@
-//! What a look at the cluster or a host found: how bad, what, and what to do. Printed by `why` and `check`.
+//! The findings that `check` and `why` print: a severity, a message and a hint on what to do.
 
 use crate::client::failure::Failure;
 use crate::client::output::json_text;
 use serde_json::{Value, json};
 
-/// How bad a finding is.
+/// The severity of a [`Finding`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// As it should be.
+    /// The check passed.
     Fine,
-    /// Worth knowing.
+    /// Information only.
     Note,
-    /// It works, and should be better.
+    /// It works, but needs attention.
     Warn,
-    /// This doesn't work.
+    /// The check failed.
     Wrong,
 }
 
 impl Level {
-    /// One word.
+    /// Returns the label used in text and JSON output.
     pub fn word(self) -> &'static str {
         match self {
             Self::Fine => "ok",
@@ -29,25 +29,25 @@ impl Level {
     }
 }
 
-/// One finding.
+/// The result of one check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finding {
-    /// How bad.
+    /// The severity.
     pub level: Level,
-    /// A sentence without its stop.
+    /// The message, without a trailing period.
     pub text: String,
-    /// What belongs to it, a line each.
+    /// Supporting details, printed one per line.
     pub details: Vec<String>,
-    /// What to do about it; empty = nothing.
+    /// What the user should do. Empty if there is no advice.
     pub hint: String,
-    /// Section of CHECKS.md that says more; empty = none.
+    /// The anchor of the CHECKS.md section that explains the finding. Empty if there is none.
     pub see: &'static str,
-    /// The check could not be made, so the verdict must not be "All is well".
+    /// True if the check could not be completed, so the summary must not be "All is well".
     pub incomplete: bool,
 }
 
 impl Finding {
-    /// As it should be.
+    /// Creates a finding for a check that passed.
     pub fn fine(text: impl Into<String>) -> Self {
         Self {
             level: Level::Fine,
@@ -59,41 +59,41 @@ impl Finding {
         }
     }
 
-    /// Worth knowing.
+    /// Creates an informational finding.
     pub fn note(text: impl Into<String>) -> Self {
         Self { level: Level::Note, ..Self::fine(text) }
     }
 
-    /// It works, and should be better.
+    /// Creates a warning.
     pub fn warn(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { level: Level::Warn, hint: hint.into(), ..Self::fine(text) }
     }
 
-    /// A warning that something could not be examined.
+    /// Creates a warning that something could not be examined.
     pub fn unexamined(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { incomplete: true, ..Self::warn(text, hint) }
     }
 
-    /// This doesn't work.
+    /// Creates a finding for a check that failed.
     pub fn wrong(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { level: Level::Wrong, hint: hint.into(), ..Self::fine(text) }
     }
 
-    /// With details.
+    /// Sets the detail lines.
     #[must_use]
     pub fn with(mut self, details: Vec<String>) -> Self {
         self.details = details;
         self
     }
 
-    /// With a section of CHECKS.md.
+    /// Sets the CHECKS.md section that explains the finding.
     #[must_use]
     pub fn see(mut self, anchor: &'static str) -> Self {
         self.see = anchor;
         self
     }
 
-    /// As lines; the hint only if it is asked for.
+    /// Renders the finding as indented lines, including the hint if `with_hint` is true.
     pub fn render(&self, with_hint: bool) -> String {
         let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.word()), self.text);
         for detail in &self.details {
@@ -106,7 +106,7 @@ impl Finding {
         text
     }
 
-    /// As JSON.
+    /// Returns the finding as `-o json` prints it.
     pub fn to_json(&self) -> Value {
         let mut value =
             json!({"level": self.level.word(), "text": self.text, "details": self.details, "hint": self.hint});
@@ -117,25 +117,25 @@ impl Finding {
     }
 }
 
-/// True if something is wrong.
+/// Returns true if any finding is [`Level::Wrong`].
 pub fn any_wrong<'a>(mut findings: impl Iterator<Item = &'a Finding>) -> bool {
     findings.any(|finding| finding.level == Level::Wrong)
 }
 
-/// `-o` of a verb that prints text or JSON.
+/// The `-o` values of a command that prints either text or JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum TextOrJson {
-    /// For people
+    /// Human-readable text
     Text,
-    /// For programs
+    /// Machine-readable JSON
     Json,
 }
 
 impl TextOrJson {
-    /// The one or the other.
+    /// Renders the output in this format, calling only the closure that it needs.
     ///
     /// # Errors
-    /// JSON that can't be written.
+    /// Fails if the JSON cannot be serialized.
     pub fn choose(self, text: impl FnOnce() -> String, value: impl FnOnce() -> Value) -> Result<String, Failure> {
         match self {
             Self::Text => Ok(text()),
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_is_a_line_with_details_and_a_hint() {
+    fn renders_message_details_and_hint() {
         let finding = Finding::wrong("no pod is ready", "look").with(vec!["pod a: refused".into()]);
         assert_eq!(
             finding.render(true),

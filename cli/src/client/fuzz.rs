@@ -1,5 +1,5 @@
-//! Fuzz targets for what the command line reads: JSONPath templates and client configurations. The corpus is with
-//! the server's (server/tests/fuzz/README.md).
+//! Fuzz targets for the CLI's input: JSONPath templates and client configurations. The corpus is stored with the
+//! server's; see server/tests/fuzz/README.md.
 
 use crate::client::config::{ClientConfig, Given, kubeconfig, read_value, resolve};
 use crate::client::jsonpath::Template;
@@ -8,7 +8,7 @@ use fairlead_testkit::fuzz::tree;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Bytes that a template may print.
+/// Maximum size of a template's output, in bytes.
 const MOST_PRINTED: usize = 256 * 1024 * 1024;
 
 #[test]
@@ -48,7 +48,7 @@ fn jsonpath_templates() {
     fuzz(&Target { name: "jsonpath", words: &words, structured, within: Duration::from_secs(8), law: &law });
 }
 
-/// Any template of any value prints something bounded, or says what is wrong; twice the same.
+/// Property: any template applied to any value is deterministic, and yields either bounded output or an error.
 fn jsonpath_law(input: &[u8]) -> String {
     let Ok(Value::Array(both)) = serde_json::from_slice(input) else { return "no pair".to_owned() };
     let [Value::String(text), value] = both.as_slice() else { return "no template".to_owned() };
@@ -64,7 +64,7 @@ fn jsonpath_law(input: &[u8]) -> String {
             assert!(printed.len() <= MOST_PRINTED, "{} bytes", printed.len());
             format!("printed {} {}", printed.is_empty(), found.len().min(3))
         }
-        (Ok(_), Err(why)) => panic!("printed, and yet: {why}"),
+        (Ok(_), Err(why)) => panic!("render succeeded but find failed: {why}"),
         (Err(why), _) => why.rsplit(':').next().unwrap_or_default().to_owned(),
     }
 }
@@ -108,9 +108,10 @@ fn client_configurations() {
     fuzz(&Target { name: "config", words: &words, structured, within: Duration::from_secs(2), law: &law });
 }
 
-/// Whatever a configuration means, the one that is made of it for kubectl means the same; nobody speaks plaintext unasked.
+/// Property: the kubeconfig generated from a configuration resolves to the same target, and plaintext is used only if
+/// the configuration requests it.
 fn config_law(mut value: Value) -> String {
-    // Files that others own are not read here.
+    // Remove file references, so that the fuzzer reads no arbitrary paths.
     for pointer in ["/clusters", "/users"] {
         for one in value.pointer_mut(pointer).and_then(Value::as_array_mut).into_iter().flatten() {
             for field in ["certificate-authority", "client-certificate", "client-key", "tokenFile"] {
@@ -136,7 +137,7 @@ fn config_law(mut value: Value) -> String {
     if plaintext {
         assert!(target.token.is_none() && config.clusters.iter().any(|one| one.cluster.insecure_plaintext));
     }
-    // A key without its certificate says nothing.
+    // The generated kubeconfig omits a key that has no certificate.
     if let Some(held) = target.credentials.as_mut().filter(|held| held.certificate.is_empty()) {
         held.key.clear();
     }

@@ -1,19 +1,19 @@
-//! What nodes reached, as people, programs and test reports read it. Pure.
+//! Renders the results of `connectivity test` as a table, JSON or JUnit XML. Pure.
 
 use crate::client::table::Aligner;
 use fairlead_proto::v1::ReachResult;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Failures named in the text; the other forms have all.
+/// Maximum number of failures listed in text output. The other formats include all of them.
 const NAMED: usize = 50;
 
-/// What one node said.
+/// The connectivity results from one node.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Tried {
-    /// What it tried.
+    /// The result for each target that the node tested.
     pub results: Vec<ReachResult>,
-    /// Why it could not try, or not all; a sentence each.
+    /// Errors that prevented the node from running some or all tests.
     pub problems: Vec<String>,
 }
 
@@ -25,17 +25,17 @@ impl Tried {
     }
 }
 
-/// What all nodes said, by their names.
+/// The results of all nodes, by node name.
 pub type Matrix = BTreeMap<String, Tried>;
 
-/// How many went well, failed, and were left out.
+/// The numbers of passed, failed and skipped tests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Went well.
+    /// Tests that passed.
     pub ok: usize,
-    /// Failed; problems of nodes are failures.
+    /// Tests that failed, plus errors that prevented a node from testing.
     pub failed: usize,
-    /// Could not be told.
+    /// Tests that were skipped or inconclusive.
     pub skipped: usize,
 }
 
@@ -63,7 +63,7 @@ impl Counts {
     }
 }
 
-/// All of it counted.
+/// Returns the totals over all nodes.
 pub fn counts(matrix: &Matrix) -> Counts {
     matrix.values().map(Tried::counts).fold(Counts::default(), |all, one| Counts {
         ok: all.ok + one.ok,
@@ -72,7 +72,8 @@ pub fn counts(matrix: &Matrix) -> Counts {
     })
 }
 
-/// A table of services by nodes, what failed, and a last line that counts.
+/// Renders a table with a row per Service and test kind and a column per node, followed by the failures and a summary
+/// line.
 pub fn text(matrix: &Matrix) -> String {
     let mut rows: BTreeMap<(&str, &str), BTreeMap<&str, Counts>> = BTreeMap::new();
     for (node, tried) in matrix {
@@ -95,7 +96,7 @@ pub fn text(matrix: &Matrix) -> String {
         text.push_str(&format!("  {line}\n"));
     }
     if failed.len() > NAMED {
-        text.push_str(&format!("  and {} more: -o json has all\n", failed.len() - NAMED));
+        text.push_str(&format!("  and {} more; use -o json to see all\n", failed.len() - NAMED));
     }
     let Counts { ok, failed, skipped } = counts(matrix);
     let nodes = if matrix.len() == 1 { "1 node".to_owned() } else { format!("{} nodes", matrix.len()) };
@@ -111,7 +112,7 @@ fn failures(node: &str, tried: &Tried) -> Vec<String> {
     problems.chain(failed.map(line)).collect()
 }
 
-/// As `-o json` prints it.
+/// Returns the results as `-o json` prints them.
 pub fn to_json(matrix: &Matrix) -> Value {
     let counts = counts(matrix);
     let result = |result: &ReachResult| {
@@ -134,7 +135,7 @@ pub fn to_json(matrix: &Matrix) -> Value {
     })
 }
 
-/// As JUnit's XML, which CI systems read: a suite a node.
+/// Renders the results as JUnit XML for CI systems, with one test suite per node.
 pub fn junit(matrix: &Matrix) -> String {
     let open = |tag: &str, name: &str, counts: Counts| {
         let (name, all, Counts { failed, skipped, .. }) = (escaped(name), counts.all(), counts);
@@ -174,7 +175,7 @@ fn case((class, name): (&str, &str), took_us: u64, inside: &str) -> String {
     if inside.is_empty() { format!("{head}/>\n") } else { format!("{head}>{inside}</testcase>\n") }
 }
 
-/// For an attribute; what XML 1.0 can't have is left out.
+/// Escapes text for an XML attribute. Newlines and tabs become spaces, and other control characters are dropped.
 fn escaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for one in text.chars() {
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_has_a_row_a_service_and_a_column_a_node() {
+    fn table_has_service_rows_and_node_columns() {
         let text = text(&matrix());
         let line =
             |what: &str| text.lines().find(|line| line.contains(what)).unwrap().split_whitespace().collect::<Vec<_>>();
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_and_reports_have_all_of_it() {
+    fn json_and_junit_include_all_results() {
         let value = to_json(&matrix());
         assert_eq!((&value["ok"], &value["counts"]["failed"]), (&json!(false), &json!(3)));
         assert_eq!(value["nodes"][1]["problems"][0], "it is slow");

@@ -1,7 +1,7 @@
-//! The client's verbs: kubectl's, with kubectl's flags, tables, messages and exit codes, over gRPC.
+//! Client commands (verbs). They follow kubectl's flags, tables, messages and exit codes, but use the gRPC API.
 //!
-//! Not a second API: whatever a verb knows about objects it asks the servers or `fairlead_proto`. A verb prints its
-//! results on standard output and everything else on standard error.
+//! Commands have no object logic of their own: they rely on the servers and on `fairlead_proto`. Results go to standard
+//! output and everything else to standard error.
 
 mod ask;
 mod bearer;
@@ -48,130 +48,130 @@ use verbs::{
 
 pub use duration::parse_timeout as parse_duration;
 
-/// A request's time, if nobody says.
+/// Request timeout used when `--request-timeout` is not given.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Options of every command.
+/// Options that every command accepts.
 #[derive(Args, Clone, Debug)]
 pub struct Global {
-    /// Configuration file: contexts in kubeconfig's shape (for server and agent: their settings, TOML)
+    /// Client configuration file in kubeconfig format; for server and agent, the TOML settings file
     #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// True if [`Self::config`] came from `FAIRLEAD_CONFIG` and not from the command line.
     #[arg(skip)]
     pub config_from_env: bool,
-    /// Servers, tried in this order
+    /// Server addresses, tried in order
     #[arg(long, global = true, env = "FAIRLEAD_SERVER", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub server: Vec<String>,
-    /// Speak plaintext
+    /// Use plaintext connections, without TLS or authentication
     #[arg(long, global = true, env = "FAIRLEAD_INSECURE", value_parser = FalseyValueParser::new())]
     pub insecure: bool,
-    /// Context of the configuration file to use
+    /// Context to use from the client configuration
     #[arg(long, global = true, value_name = "NAME")]
     pub context: Option<String>,
-    /// File with a user's token (`fairlead user token create`) to show instead of the configuration's certificate; for server
-    /// and agent: with the token to join with
+    /// File with a bearer token (see `fairlead user token create`) to use instead of the client certificate; for server
+    /// and agent, the file with the join token
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Namespace to work in
+    /// Namespace for this command
     #[arg(short, long, global = true)]
     pub namespace: Option<String>,
-    /// Give up on a request after this long; 0 = never [default: 30s]
+    /// Timeout for each request, including retries; 0 disables it [default: 30s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_timeout)]
     pub request_timeout: Option<Duration>,
-    /// Export traces to this OTLP collector, over gRPC: http://HOST:4317. OTEL_SERVICE_NAME, OTEL_TRACES_SAMPLER and the
-    /// like are heeded
+    /// Export traces over gRPC to this OTLP collector, such as http://HOST:4317; OTEL_SERVICE_NAME, OTEL_TRACES_SAMPLER
+    /// and related variables also apply
     #[arg(long, global = true, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
     pub otlp_endpoint: Option<String>,
-    /// How server, agent and dev log [default: text]
+    /// Log format for server, agent and dev [default: text]
     #[arg(long, global = true, env = "FAIRLEAD_LOG_FORMAT", value_enum, value_name = "text|json")]
     pub log_format: Option<LogFormat>,
 }
 
-/// The client's verbs.
+/// The client commands.
 #[derive(Subcommand)]
 pub enum Verb {
-    /// Create or change objects so that they are as manifests say
+    /// Create or update objects to match manifests
     Apply(Box<apply::ApplyArgs>),
-    /// Create objects from manifests, or a namespace or service from flags
+    /// Create objects from manifests, or a Namespace or Service from flags
     Create(Box<create::CreateArgs>),
-    /// Replace objects by manifests
+    /// Replace existing objects with the contents of manifests
     Replace(Box<create::ReplaceArgs>),
-    /// Show objects
+    /// List or show objects
     Get(Box<get::GetArgs>),
-    /// Show objects in detail
+    /// Show details of objects
     Describe(Box<describe::DescribeArgs>),
     /// Delete objects
     Delete(Box<delete::DeleteArgs>),
-    /// Wait for a condition of objects
+    /// Wait until objects meet a condition
     Wait(Box<wait::WaitArgs>),
-    /// Take pods or nodes out of service without losing a connection
+    /// Take pods or nodes out of service without dropping connections
     Drain(drain::DrainArgs),
-    /// Make a service of a pod's or another service's selector
+    /// Create a Service from a pod's labels or another Service's selector
     Expose(Box<expose::ExposeArgs>),
-    /// Change labels of objects
+    /// Add, update or remove labels on objects
     Label(Box<label::LabelArgs>),
-    /// Change annotations of objects
+    /// Add, update or remove annotations on objects
     Annotate(Box<label::LabelArgs>),
-    /// Show what happened lately
+    /// List recent events
     Events(events::EventsArgs),
-    /// Show what changed an object, revision by revision
+    /// Show the changes to an object, revision by revision
     History(history::HistoryArgs),
-    /// Show what differs between an object at two revisions; exit code 1 if anything does, 2 if that can't be told
+    /// Compare an object at two revisions; exits with 1 if they differ and 2 on error
     Diff(history::DiffArgs),
-    /// Make an object what it was at an earlier revision
+    /// Restore an object to an earlier revision
     Rollback(history::RollbackArgs),
-    /// List the resource types
+    /// List the supported resource types
     ApiResources(about::ApiResourcesArgs),
-    /// Show the client's and the server's version
+    /// Print the client and server versions
     Version(about::VersionArgs),
-    /// Print a shell's completion script
+    /// Print a shell completion script
     Completion(about::CompletionArgs),
-    /// Show the members of the cluster and what its nodes acknowledged
+    /// Show the status of cluster members and nodes
     Status(status::StatusArgs),
-    /// Show what the nodes' kernels hold, and what differs from what they should
+    /// Inspect the kernel rules on nodes and compare them with the desired state
     #[command(subcommand)]
     Dataplane(dataplane::DataplaneVerb),
-    /// Show, rule by rule, what happens to a packet on a node
+    /// Trace a packet through a node's rules
     Trace(verbs::trace::TraceArgs),
-    /// Say why a service doesn't work, and what to do next; exit code 1 if something is wrong
+    /// Diagnose a Service and suggest the next step; exits with 1 if a problem is found
     Why(verbs::why::WhyArgs),
-    /// Check servers and nodes, or this host (--pre); exit code 1 if something is wrong, 2 if nothing could be checked
+    /// Check the cluster, or this host with --pre; exits with 1 if a check fails and 2 if the checks cannot run
     Check(verbs::check::CheckArgs),
-    /// Have the nodes try to reach the services
+    /// Test connectivity from nodes to Services
     #[command(subcommand)]
     Connectivity(verbs::connectivity::ConnectivityVerb),
-    /// Look at and change the members of the cluster
+    /// List and manage cluster members
     #[command(subcommand)]
     Member(members::MemberVerb),
-    /// Save the cluster's state, look at a saved one, make a new cluster of it
+    /// Save, inspect and restore snapshots of the cluster state
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotVerb),
-    /// Write a file that helps others to find out what is wrong: no keys, no tokens, nothing of what objects say
+    /// Write a support bundle; it contains no keys, tokens or object contents
     Debug(debug::DebugArgs),
-    /// Operate the cluster
+    /// Transfer leadership or recover from quorum loss
     #[command(subcommand)]
     Operator(members::OperatorVerb),
-    /// Make, list and delete tokens that let agents and servers join
+    /// Create, list and delete join tokens for agents and servers
     #[command(subcommand)]
     Token(access::TokenVerb),
-    /// Look at certificates, make and retire authorities
+    /// Inspect certificates, and create, rotate or retire CAs
     #[command(subcommand)]
     Cert(access::CertVerb),
-    /// Say who may do what
+    /// Check permissions and manage role bindings
     #[command(subcommand)]
     Auth(access::AuthVerb),
-    /// Make users
+    /// Create user certificates and manage bearer tokens
     #[command(subcommand)]
     User(access::UserVerb),
-    /// Look at and choose contexts of the configuration file
+    /// View the client configuration and switch contexts
     #[command(subcommand)]
     Config(contexts::ConfigVerb),
-    /// Print a configuration for kubectl
+    /// Print a kubeconfig file for kubectl
     Kubeconfig(kubeconfig::KubeconfigArgs),
 }
 
-/// What a verb works with: servers and a namespace.
+/// The servers and the namespace that a command operates on.
 pub struct Session {
     servers: Servers,
     namespace: String,
@@ -186,6 +186,7 @@ impl Global {
         self.config.as_deref().filter(|path| !(self.config_from_env && config::is_client_config(path)))
     }
 
+    /// Resolves the servers, namespace and credentials from the flags and the client configuration.
     fn target(&self) -> Result<Target, Failure> {
         let servers: Vec<String> = self.server.iter().filter(|server| !server.is_empty()).cloned().collect();
         let configured = !servers.is_empty() || self.insecure || self.context.is_some() || self.token_file.is_some();
@@ -205,6 +206,7 @@ impl Global {
         config::resolve(&given, file.as_ref())
     }
 
+    /// Creates a [`Session`]. Connections are opened on first use.
     fn session(&self) -> Result<Session, Failure> {
         let target = self.target()?;
         let mut expired = None;
@@ -215,11 +217,12 @@ impl Global {
                 expired = ends.filter(|ends| *ends < Timestamp::now());
                 if let Some(ends) = expired {
                     eprintln!(
-                        "warning: the certificate of this client configuration expired at {ends}: it needs a new one"
+                        "warning: the client certificate expired at {ends}; ask an administrator to issue a \
+                             new one with `fairlead user create`"
                     );
                 }
                 let config = tls::client_config(credentials);
-                Transport::tls(config.map_err(|error| Failure::local(format!("the client configuration: {error}")))?)
+                Transport::tls(config.map_err(|error| Failure::local(format!("invalid TLS credentials in the client configuration: {error}")))?)
             }
         };
         let limit = self.request_timeout.unwrap_or(REQUEST_TIMEOUT);
@@ -228,7 +231,8 @@ impl Global {
     }
 }
 
-/// Runs a verb to its exit code: 0, 1 for a failure, 2 for a check that could not look, 3 if nobody knows whether a write happened.
+/// Runs a command and returns its exit code: 0 on success, 1 on failure, 2 if a check or comparison could not run, and
+/// 3 if the outcome of a write is unknown.
 pub async fn run(global: Global, (name, verb): (String, Verb)) -> ExitCode {
     let telemetry = telemetry::client(&global);
     let span = match trace::is_on() {
@@ -290,19 +294,19 @@ async fn dispatch(global: &Global, verb: Verb) -> Result<(), Failure> {
     }
 }
 
-/// Writes a client configuration whose one context reaches these servers (host:port) in plaintext.
+/// Writes a client configuration with one context that connects to `servers` (`host:port`) in plaintext.
 ///
 /// # Errors
-/// The file can't be written.
+/// Fails if the file cannot be written.
 pub fn write_client_config(path: &Path, servers: &[String]) -> anyhow::Result<()> {
     config::write_value(path, &config::dev_config(servers))
         .map_err(|failure| anyhow::anyhow!(failure.text().trim_start_matches("error: ").to_owned()))
 }
 
-/// Writes a configuration with which kubectl reaches a server's HTTPS port in plaintext.
+/// Writes a kubeconfig with which kubectl connects in plaintext to the REST API at `address`.
 ///
 /// # Errors
-/// The file can't be written.
+/// Fails if the file cannot be written.
 pub fn write_kubeconfig(path: &Path, address: SocketAddr) -> anyhow::Result<()> {
     let namespace = fairlead_proto::model::DEFAULT_NAMESPACE.to_owned();
     let target = Target { servers: Vec::new(), namespace, namespace_given: false, credentials: None, token: None };

@@ -1,6 +1,6 @@
-//! `-o`: how objects are printed other than as tables.
+//! The `-o` output formats other than the default tables, and accessors for JSON manifests.
 //!
-//! JSON and YAML are Kubernetes objects with sorted keys, as kubectl prints them, so that recipes carry over.
+//! JSON and YAML output consists of Kubernetes objects with sorted keys, as in kubectl, so that existing scripts work.
 
 use crate::client::columns::Columns;
 use crate::client::failure::Failure;
@@ -10,49 +10,49 @@ use serde::Serialize as _;
 use serde_json::{Map, Value, json};
 use std::io::Write as _;
 
-/// An object with the type it is shown as.
+/// An object's manifest and the resource type that it is displayed as.
 #[derive(Clone, Debug)]
 pub struct Shown {
-    /// Its resource type.
+    /// The resource type.
     pub resource: &'static Resource,
-    /// Its manifest.
+    /// The manifest.
     pub value: Value,
 }
 
 impl Shown {
-    /// `service/web`.
+    /// Returns the type and name, such as `service/web`.
     pub fn path(&self) -> String {
         format!("{}/{}", self.resource.prefix(), text(&self.value, "/metadata/name"))
     }
 }
 
-/// What `-o` asks for.
+/// An output format selected with `-o`.
 #[derive(Debug)]
 pub enum Format {
-    /// A table; wide or not.
+    /// The default table.
     Table {
-        /// With the columns that only `-o wide` shows.
+        /// Whether to include the extra columns of `-o wide`.
         wide: bool,
     },
     /// JSON.
     Json,
     /// YAML.
     Yaml,
-    /// `service/web`.
+    /// Only the type and name, such as `service/web`.
     Name,
     /// A JSONPath template.
     JsonPath(Template),
-    /// Columns of one's own.
+    /// A table with user-defined columns.
     Columns(Columns),
 }
 
 const ALLOWED: &str = "custom-columns,custom-columns-file,json,jsonpath,jsonpath-file,name,wide,yaml";
 
 impl Format {
-    /// Parses `-o`; absent is a table.
+    /// Parses the value of `-o`. The default is a table.
     ///
     /// # Errors
-    /// kubectl's sentence for an unknown format or a wrong template.
+    /// Returns kubectl's message for an unknown format or an invalid template.
     pub fn parse(option: Option<&str>) -> Result<Self, Failure> {
         let Some(option) = option else { return Ok(Self::Table { wide: false }) };
         let (name, argument) = option.split_once('=').map_or((option, None), |(name, argument)| (name, Some(argument)));
@@ -84,11 +84,12 @@ impl Format {
         }
     }
 
-    /// Objects in a format that is no table, with its final newline if the format has one. One object stands for
-    /// itself, several are a List.
+    /// Renders `objects`, with a trailing newline if the format has one. Returns an empty string for [`Format::Table`].
+    ///
+    /// A lone object is printed directly if `single` is true. Otherwise the objects are wrapped in a `List`.
     ///
     /// # Errors
-    /// The template fails on them.
+    /// Fails if the template cannot be evaluated on the objects.
     pub fn render(&self, objects: &[Shown], one: bool) -> Result<String, Failure> {
         let whole = || match objects {
             [only] if one => only.value.clone(),
@@ -105,13 +106,13 @@ impl Format {
     }
 }
 
-/// A List of objects.
+/// Wraps `objects` in a Kubernetes `List`.
 fn list(objects: &[Shown]) -> Value {
     let items: Vec<&Value> = objects.iter().map(|object| &object.value).collect();
     json!({"apiVersion": "v1", "items": items, "kind": "List", "metadata": {"resourceVersion": ""}})
 }
 
-/// A copy with every map's keys in order.
+/// Returns a copy of `value` with the keys of every map sorted.
 pub fn sorted(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -126,10 +127,10 @@ pub fn sorted(value: &Value) -> Value {
     }
 }
 
-/// JSON as kubectl prints it: four spaces, sorted keys.
+/// Serializes `value` as kubectl prints JSON: sorted keys and four-space indentation.
 ///
 /// # Errors
-/// Never, for a value.
+/// Passes on serializer errors, which a [`Value`] does not cause.
 pub fn json_text(value: &Value) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     let indent = serde_json::ser::PrettyFormatter::with_indent(b"    ");
@@ -139,10 +140,10 @@ pub fn json_text(value: &Value) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// YAML as kubectl prints it: sorted keys, lists not indented, long lines whole.
+/// Serializes `value` as kubectl prints YAML: sorted keys, unindented lists and no line folding.
 ///
 /// # Errors
-/// Never, for a value.
+/// Passes on serializer errors, which a [`Value`] does not cause.
 pub fn yaml(value: &Value) -> Result<String, Failure> {
     let options = serde_saphyr::ser_options! { compact_list_indent: true, folded_wrap_chars: usize::MAX };
     let mut text = serde_saphyr::to_string_with_options(&sorted(value), options)
@@ -153,22 +154,22 @@ pub fn yaml(value: &Value) -> Result<String, Failure> {
     Ok(text)
 }
 
-/// The text at a JSON pointer; empty if there is none.
+/// Returns the string at a JSON pointer, or `""` if there is none.
 pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The list at a JSON pointer; empty if there is none.
+/// Returns the array at a JSON pointer, or an empty slice if there is none.
 pub fn items<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// The number at a JSON pointer; 0 if there is none.
+/// Returns the integer at a JSON pointer, or 0 if there is none.
 pub fn number(value: &Value, pointer: &str) -> i64 {
     value.pointer(pointer).and_then(Value::as_i64).unwrap_or_default()
 }
 
-/// A map of texts, as `k=v,k=v`; `<none>` if it is empty.
+/// Formats a string map as `k=v,k=v`, or as `<none>` if it is empty.
 pub fn labels(map: Option<&Value>) -> String {
     let pairs = pairs(map);
     if pairs.is_empty() {
@@ -178,7 +179,7 @@ pub fn labels(map: Option<&Value>) -> String {
     }
 }
 
-/// A map of texts, sorted.
+/// Returns the entries of a string map, sorted by key.
 pub fn pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
     let map = map.and_then(Value::as_object);
     let mut pairs: Vec<_> =
@@ -187,16 +188,17 @@ pub fn pairs(map: Option<&Value>) -> Vec<(&str, &str)> {
     pairs
 }
 
-/// Writes to standard output. A reader that went away (`| head`) ends the process quietly, as it would kubectl.
+/// Writes `text` to standard output.
 ///
 /// # Errors
-/// Standard output can't be written.
+/// Fails if the write fails. A closed pipe (`| head`) gives [`Failure::Silent`], so the process exits quietly like
+/// kubectl.
 pub fn print(text: &str) -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::Silent),
-        Err(error) => Err(Failure::local(format!("can't write to standard output: {error}"))),
+        Err(error) => Err(Failure::local(format!("failed to write to standard output: {error}"))),
     }
 }
 
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn one_object_is_itself_and_several_are_a_list() {
+    fn renders_single_object_or_list() {
         let one = Format::Json.render(&[shown("web")], true).unwrap();
         assert_eq!(
             one,
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn yaml_reads_back_as_what_it_was() {
+    fn yaml_round_trips() {
         for text in [
             "yes",
             "null",
@@ -266,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_formats_are_named() {
+    fn invalid_formats_return_kubectl_errors() {
         for (option, says) in [
             ("foo", "unable to match a printer suitable for the output format \"foo\""),
             ("jsonpath", "template format specified but no template given"),

@@ -1,16 +1,17 @@
-//! Waiting until the kernels of every live node serve a revision, and naming those that don't.
+//! Waits until every live node has programmed a revision, and reports the nodes that have not.
 //!
-//! Invariant: success is never said over a node that may still run with older rules; such a node is named.
+//! Invariant: a node that may still be using older rules is always named, in a warning or an error.
 
 use crate::client::Session;
 use crate::client::failure::Failure;
 use fairlead_proto::v1::{NodeProgress, WaitProgrammedResponse};
 use std::time::Duration;
 
-/// Waits; the number of nodes that serve it.
+/// Waits until all live nodes have programmed `revision`, and returns their number. Prints a warning for each lagging
+/// node whose lease has expired.
 ///
 /// # Errors
-/// A time-out that names the laggards, or no answer.
+/// Fails if the request fails or the wait times out. A timeout names the lagging nodes.
 pub async fn wait(session: &Session, revision: u64, limit: Duration) -> Result<u32, Failure> {
     let answer = session.servers.wait_programmed(revision, limit).await?;
     verdict(&answer).map_err(Failure::Local)?;
@@ -23,10 +24,10 @@ pub async fn wait(session: &Session, revision: u64, limit: Duration) -> Result<u
     Ok(answer.nodes)
 }
 
-/// Waits, and takes a node that may still run with older rules for a failure, live or silent; the number of nodes that serve it.
+/// Like [`wait`], but also fails if a node whose lease has expired may still be using older rules.
 ///
 /// # Errors
-/// A time-out or a silent node, by name, or no answer.
+/// Fails if the request fails or any node, live or not, has not programmed `revision`. The error names those nodes.
 pub async fn prove(session: &Session, revision: u64, limit: Duration) -> Result<u32, Failure> {
     let answer = session.servers.wait_programmed(revision, limit).await?;
     proof(&answer).map_err(Failure::Local)?;
@@ -48,14 +49,14 @@ fn verdict(answer: &WaitProgrammedResponse) -> Result<(), String> {
     }
     let behind = answer.laggards.iter().filter(|node| node.live).count();
     let who: Vec<String> = answer.laggards.iter().map(laggard).collect();
-    let who = if who.is_empty() { "the nodes are not known yet".to_owned() } else { who.join("; ") };
+    let who = if who.is_empty() { "node status is not known yet".to_owned() } else { who.join("; ") };
     Err(format!(
         "timed out waiting for revision {} to be programmed ({behind} of {} live nodes behind): {who}",
         answer.revision, answer.nodes
     ))
 }
 
-/// One node that does not serve the revision.
+/// Describes a node that has not programmed the revision.
 pub fn laggard(node: &NodeProgress) -> String {
     let mode = if node.mode.is_empty() { String::new() } else { format!(" ({})", node.mode) };
     let error = if node.error.is_empty() { String::new() } else { format!(": {}", node.error) };
@@ -64,7 +65,8 @@ pub fn laggard(node: &NodeProgress) -> String {
     } else {
         let silent = crate::client::duration::human(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
         format!(
-            "node {}{mode} is silent for {silent} and may still run with the rules of revision {}{error}",
+            "node {}{mode} has sent no heartbeat for {silent} and may still be using the rules of revision \
+                 {}{error}",
             node.name, node.acknowledged
         )
     }
@@ -75,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn laggards_and_silent_nodes_are_named() {
+    fn errors_name_lagging_and_expired_nodes() {
         let node = |name: &str, live| NodeProgress {
             name: name.into(),
             live,
@@ -93,13 +95,16 @@ mod tests {
         };
         assert_eq!(
             verdict(&answer).unwrap_err(),
-            "timed out waiting for revision 12 to be programmed (1 of 3 live nodes behind): node a (iptables) is at revision 10, 2 behind; node b (iptables) is silent for 65s and may still run with the rules of revision 10"
+            "timed out waiting for revision 12 to be programmed (1 of 3 live nodes behind): node a (iptables) \
+                 is at revision 10, 2 behind; node b (iptables) has sent no heartbeat for 65s and may still be \
+                 using the rules of revision 10"
         );
         let programmed = WaitProgrammedResponse { programmed: true, laggards: vec![node("b", false)], ..answer };
         assert_eq!(verdict(&programmed), Ok(()));
         assert_eq!(
             proof(&programmed).unwrap_err(),
-            "revision 12 is programmed on the live nodes, but node b (iptables) is silent for 65s and may still run with the rules of revision 10"
+            "revision 12 is programmed on the live nodes, but node b (iptables) has sent no heartbeat for 65s \
+                 and may still be using the rules of revision 10"
         );
         assert_eq!(proof(&WaitProgrammedResponse { laggards: vec![], ..programmed }), Ok(()));
         assert!(verdict(&WaitProgrammedResponse::default()).unwrap_err().contains("not known yet"));

@@ -1,14 +1,14 @@
-//! Which objects a command line means: KIND[,KIND] [NAME…], KIND/NAME…, or everything of a kind.
+//! Parses the positional arguments that select objects: `KIND[,KIND] [NAME…]` or `KIND/NAME…`.
 
 use crate::client::failure::Failure;
 use crate::client::kinds::{ALL, Resource};
 
-/// Objects that a command line names.
+/// The objects that a command line selects.
 #[derive(Debug, Default, PartialEq)]
 pub struct Targets {
-    /// Objects by name, in the order given.
+    /// Objects selected by name, in the order given.
     pub named: Vec<(&'static Resource, String)>,
-    /// Whole types, in the order given; empty if there are names.
+    /// Resource types selected in full, in the order given. Empty if any names were given.
     pub whole: Vec<&'static Resource>,
 }
 
@@ -16,7 +16,7 @@ impl Targets {
     /// Parses positional arguments.
     ///
     /// # Errors
-    /// kubectl's sentence.
+    /// Returns kubectl's message for an unknown resource type or malformed arguments.
     pub fn parse(arguments: &[String]) -> Result<Self, Failure> {
         let slashed = arguments.iter().filter(|argument| argument.contains('/')).count();
         if slashed > 0 {
@@ -40,12 +40,12 @@ impl Targets {
         Ok(Self { named, whole: Vec::new() })
     }
 
-    /// True if nothing is named.
+    /// Returns true if nothing is selected.
     pub fn is_empty(&self) -> bool {
         self.named.is_empty() && self.whole.is_empty()
     }
 
-    /// The one resource type; `None` if there are several or none.
+    /// Returns the resource type if exactly one is involved.
     pub fn only(&self) -> Option<&'static Resource> {
         let mut resources = self.named.iter().map(|(resource, _)| *resource).chain(self.whole.iter().copied());
         let first = resources.next()?;
@@ -53,7 +53,7 @@ impl Targets {
     }
 }
 
-/// The resource types of "svc,ep"; `all` is what Kubernetes' category of that name has.
+/// Parses a list such as `svc,ep` and removes duplicates. `all` expands to the Kubernetes category of that name.
 fn resources(kinds: &str) -> Result<Vec<&'static Resource>, Failure> {
     let mut found: Vec<&'static Resource> = Vec::new();
     for kind in kinds.split(',').filter(|kind| !kind.is_empty()) {
@@ -84,7 +84,7 @@ fn slashed_name(argument: &str) -> Result<(&'static Resource, String), Failure> 
     }
 }
 
-/// What to say if nothing is named and there is no -f.
+/// Returns kubectl's error for a command that was given neither resources nor `-f`.
 pub fn required() -> Failure {
     Failure::local(
         "You must provide one or more resources by argument or filename.\nExample resource specifications include:\n   '-f rsrc.yaml'\n   '--filename=rsrc.json'\n   '<resource> <name>'\n   '<resource>'",
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_that_kubectl_takes() {
+    fn parses_all_kubectl_argument_forms() {
         assert_eq!(named(&parse(&["svc", "a", "b"]).unwrap()), "service/a service/b ");
         assert_eq!(named(&parse(&["svc,po", "a"]).unwrap()), "service/a pod/a ");
         assert_eq!(named(&parse(&["svc/a", "pods/b"]).unwrap()), "service/a pod/b ");
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn rejects_malformed_arguments() {
         for (arguments, says) in [
             (&["nope"] as &[&str], "the server doesn't have a resource type \"nope\""),
             (&["svc", "svc/a"], "there is no need to specify a resource type"),

@@ -1,7 +1,9 @@
-//! Why a service doesn't work: from the service, the pods of its namespace, its endpoints and the nodes' progress to
-//! findings, in the order in which a packet needs them. Pure: asks nobody.
+//! Diagnoses a Service for `fairlead why`. Pure.
 //!
-//! INVARIANT: there is exactly one next command, that of the first thing that is wrong.
+//! The inputs are the Service, the pods in its namespace, its endpoints and the nodes' progress. The findings cover
+//! pods, ports, hosts, nodes and DNS, in that order.
+//!
+//! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 
 mod hosts;
 
@@ -10,44 +12,44 @@ use fairlead_proto::v1::{Endpoint, Endpoints, NodeProgress, Pod, Service, Servic
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// Pods named in one finding.
+/// Maximum number of objects listed in one finding.
 const NAMED: usize = 5;
-/// Longest probe output in one line, characters.
+/// Maximum length of the probe output shown for a pod, in characters.
 const OUTPUT: usize = 200;
 
-/// What is known.
+/// The cluster state on which a [`Diagnosis`] is based.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
-    /// Namespace of the service.
+    /// The Service's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The Service's name.
     pub name: String,
-    /// The service, if there is one.
+    /// The Service, if it exists.
     pub service: Option<Service>,
-    /// "namespace/name" of all services, if there is no such one.
+    /// The `namespace/name` of every Service. Set only if the requested one does not exist.
     pub others: Vec<String>,
-    /// Pods of the namespace.
+    /// All pods in the namespace.
     pub pods: Vec<Pod>,
-    /// Its endpoints.
+    /// The Service's endpoints.
     pub endpoints: Option<Endpoints>,
-    /// Progress of all nodes.
+    /// The progress of every node.
     pub nodes: Vec<NodeProgress>,
-    /// Differences in nodes' kernels, of those that answered.
+    /// The number of drifted kernel rules by node name, for the nodes that responded.
     pub drift: BTreeMap<String, u64>,
-    /// Domain of DNS names; empty = unknown.
+    /// The cluster's DNS domain. Empty if unknown.
     pub domain: String,
 }
 
-/// The answer.
+/// The result of diagnosing a Service.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Why {
-    /// In the order in which a packet needs them.
+    /// The findings, in the order of the checks.
     pub findings: Vec<Finding>,
-    /// The one next command.
+    /// The command that the user should run next.
     pub next: String,
 }
 
-/// Finds out.
+/// Runs all checks on a Service.
 #[must_use]
 pub fn why(facts: &Facts) -> Why {
     let Some(service) = &facts.service else {
@@ -57,7 +59,7 @@ pub fn why(facts: &Facts) -> Why {
     let mut findings = Vec::new();
     if look.spec.r#type == "ExternalName" {
         findings.push(Finding::note(format!(
-            "it is an alias of {}: a DNS name only, without address, endpoints or rules",
+            "the Service is a DNS alias for {} and has no ClusterIP, endpoints or rules",
             look.spec.external_name
         )));
     } else {
@@ -75,6 +77,7 @@ pub fn why(facts: &Facts) -> Why {
     Why { findings, next }
 }
 
+/// Reports that the Service does not exist and suggests similar names.
 fn missing(facts: &Facts) -> Why {
     let Facts { namespace, name, .. } = facts;
     let elsewhere = facts.others.iter().find_map(|path| path.strip_suffix(&format!("/{name}")));
@@ -84,12 +87,15 @@ fn missing(facts: &Facts) -> Why {
     };
     let mut near: Vec<_> = facts.others.iter().filter(|path| is_near(path, namespace, name)).cloned().collect();
     near.truncate(NAMED);
-    let details = if near.is_empty() { Vec::new() } else { vec![format!("there is {}", near.join(", "))] };
-    let text = format!("there is no service {name} in namespace {namespace}");
+    let details = if near.is_empty() { Vec::new() } else { vec![format!("similar Services: {}", near.join(", "))] };
+    let text = format!("Service {name} not found in namespace {namespace}");
     Why { findings: vec![Finding::wrong(text, next.clone()).with(details)], next }
 }
 
-/// The same name elsewhere, or one here that has the other in it or begins alike and differs in a letter or two.
+/// Returns true if the Service at `path` may be the one the user meant.
+///
+/// It either has the same name in any namespace, or is in the same namespace and one name contains the other, or the
+/// names have the same first letter and an edit distance of at most 2.
 fn is_near(path: &str, namespace: &str, name: &str) -> bool {
     let Some((other_namespace, other)) = path.split_once('/') else {
         return false;
@@ -98,7 +104,7 @@ fn is_near(path: &str, namespace: &str, name: &str) -> bool {
     other == name || (other_namespace == namespace && (other.contains(name) || name.contains(other) || alike))
 }
 
-/// Letters to add, drop or change (Levenshtein).
+/// Returns the Levenshtein distance between two strings.
 fn edits(one: &str, other: &str) -> usize {
     let mut row: Vec<usize> = (0..=other.chars().count()).collect();
     for (at, letter) in one.chars().enumerate() {
@@ -112,9 +118,11 @@ fn edits(one: &str, other: &str) -> usize {
     row.last().copied().unwrap_or_default()
 }
 
+/// The checks on an existing Service, with the data that they share.
 struct Look<'a> {
     facts: &'a Facts,
     spec: fairlead_proto::v1::ServiceSpec,
+    /// The revision of the latest change to the Service or its endpoints.
     revision: u64,
     matched: Vec<&'a Pod>,
     endpoints: &'a [Endpoint],
@@ -147,21 +155,22 @@ impl<'a> Look<'a> {
         format!("fairlead describe {kind} {name} -n {}", self.facts.namespace)
     }
 
+    /// Checks that the Service selects ready pods or has manually managed endpoints.
     fn pods(&self, findings: &mut Vec<Finding>) {
         let namespace = &self.facts.namespace;
         if !self.has_selector() {
             findings.push(if self.endpoints.is_empty() {
-                let text = "it has no selector, and nobody wrote endpoints for it";
+                let text = "the Service has no selector, and no endpoints have been created for it";
                 Finding::wrong(text, self.describe("service", &self.facts.name))
             } else {
-                Finding::fine(format!("it has no selector; {} endpoints were written for it", self.endpoints.len()))
+                Finding::fine(format!("the Service has no selector; manually managed endpoints: {}", self.endpoints.len()))
             });
             return;
         }
         let selector = pairs(&self.spec.selector);
         if self.matched.is_empty() {
             let text = format!(
-                "its selector {selector} matches none of {} pods in namespace {namespace}",
+                "selector {selector} matches none of the {} pod(s) in namespace {namespace}",
                 self.facts.pods.len()
             );
             let next = if self.facts.pods.is_empty() {
@@ -171,7 +180,7 @@ impl<'a> Look<'a> {
             };
             let count = self.of_slices().count();
             if count > 0 {
-                findings.push(Finding::note(format!("{text}; {count} endpoints are from endpointslices")));
+                findings.push(Finding::note(format!("{text}; endpoints from EndpointSlices: {count}")));
                 return;
             }
             findings.push(Finding::wrong(text, next).with(self.closest()));
@@ -182,17 +191,17 @@ impl<'a> Look<'a> {
         let more = details.len().saturating_sub(NAMED);
         details.truncate(NAMED);
         details.extend((more > 0).then(|| format!("and {more} more")));
-        // A pod with an address of each family is two endpoints.
+        // A dual-stack pod has two endpoints, so count pod names.
         let ready = self.ready().map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
         let total = self.matched.len();
         if ready == 0 {
             let next = away.into_iter().next().map(|(_, _, next)| next);
             let next = next.unwrap_or_else(|| self.describe("service", &self.facts.name));
-            let text = format!("its selector {selector} matches {total} pods, and none of them is ready");
+            let text = format!("selector {selector} matches {total} pod(s), but none is ready");
             findings.push(Finding::wrong(text, next).with(details));
         } else if self.ready().all(|endpoint| endpoint.weight == Some(0)) {
             let next = format!("fairlead annotate pods -n {namespace} -l {selector} fairlead.io/weight-");
-            findings.push(Finding::wrong("all its ready endpoints have weight 0: none gets a new connection", next));
+            findings.push(Finding::wrong("all ready endpoints have weight 0, so none receives new connections", next));
         } else if details.is_empty() {
             findings.push(Finding::fine(format!("{ready} of {total} selected pods are ready")));
         } else {
@@ -200,7 +209,7 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Selected pods that get no traffic: which, why, and what to look at.
+    /// Returns the selected pods that receive no traffic, as (pod name, reason, command to investigate).
     fn away(&self) -> Vec<(&'a str, String, String)> {
         let of_pod = |pod: &&'a Pod| {
             let name = name(pod);
@@ -214,14 +223,14 @@ impl<'a> Look<'a> {
         };
         let of_nodes: Vec<_> = self.endpoints.iter().filter(of_node).collect();
         away.extend(of_nodes.into_iter().map(|endpoint| {
-            let why = if endpoint.lost { "its node is silent" } else { "its node is drained" };
+            let why = if endpoint.lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
             let next = format!("fairlead describe node {}", endpoint.node_name);
             (endpoint.pod_name.as_str(), why.to_owned(), next)
         }));
         away
     }
 
-    /// Pods whose labels come closest to the selector, and what keeps them out.
+    /// Describes up to three pods whose labels come closest to the selector, and how they differ from it.
     fn closest(&self) -> Vec<String> {
         let selector = &self.spec.selector;
         let mut ranked: Vec<_> = self
@@ -240,7 +249,7 @@ impl<'a> Look<'a> {
             })
             .filter(|(_, pod)| selector.keys().any(|key| labels(pod).contains_key(key)))
             .collect();
-        // Those of which nothing fits are shown only if there are no others.
+        // Show pods without any matching or similar label value only if there are no better candidates.
         if ranked.iter().any(|(score, _)| *score > 0) {
             ranked.retain(|(score, _)| *score > 0);
         }
@@ -254,12 +263,12 @@ impl<'a> Look<'a> {
                     None => format!("no label {key}"),
                 })
                 .collect();
-            format!("closest: pod {} has {}", name(pod), parts.join(", "))
+            format!("closest match: pod {} has {}", name(pod), parts.join(", "))
         };
         ranked.iter().take(3).map(|(_, pod)| differing(pod)).collect()
     }
 
-    /// Named target ports that pods don't have.
+    /// Checks that the selected pods define each named target port.
     fn ports(&self, findings: &mut Vec<Finding>) {
         for port in &self.spec.ports {
             let Some(wanted) = target_name(port) else { continue };
@@ -269,13 +278,14 @@ impl<'a> Look<'a> {
             };
             let names: BTreeSet<String> = lacking.iter().flat_map(|pod| port_names(pod)).collect();
             let have = if names.is_empty() {
-                "no named port".to_owned()
+                "none".to_owned()
             } else {
                 names.into_iter().collect::<Vec<_>>().join(", ")
             };
             let protocol = protocol(&port.protocol);
             let text = format!(
-                "port {} goes to the port named {wanted:?} ({protocol}), which {} of {} selected pods don't have; they have {have}",
+                "Service port {} targets the named port {wanted:?} ({protocol}), which is missing from {} of \
+                     {} selected pods; their named ports: {have}",
                 port.port,
                 lacking.len(),
                 self.matched.len()
@@ -288,7 +298,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Ports of the service that nobody's hand-written endpoints serve, for they go by name.
+    /// Checks that manually managed endpoints have a port for each Service port. Ports are matched by name and
+    /// protocol.
     fn written_ports(&self, findings: &mut Vec<Finding>) {
         if self.endpoints.is_empty() || (self.has_selector() && self.of_slices().next().is_none()) {
             return;
@@ -303,7 +314,7 @@ impl<'a> Look<'a> {
             let have =
                 if have.is_empty() { "none".to_owned() } else { have.into_iter().collect::<Vec<_>>().join(", ") };
             let text = format!(
-                "its port {} is served by endpoint ports of the same name, {}; its endpoints have {have}",
+                "Service port {} needs an endpoint port named {}; the endpoints' ports: {have}",
                 port.port,
                 shown(&port.name, &port.protocol)
             );
@@ -320,7 +331,7 @@ impl<'a> Look<'a> {
         !self.spec.selector.is_empty()
     }
 
-    /// Families with an address and without an endpoint.
+    /// Checks that there is a ready endpoint in the IP family of each ClusterIP.
     fn families(&self, findings: &mut Vec<Finding>) {
         let is_v6 = |text: &String| text.parse::<IpAddr>().ok().map(|address| address.is_ipv6());
         if self.ready().next().is_none() {
@@ -333,14 +344,14 @@ impl<'a> Look<'a> {
             if !self.ready().any(|endpoint| is_v6(&endpoint.address) == Some(v6)) {
                 let family = if v6 { "IPv6" } else { "IPv4" };
                 findings.push(Finding::wrong(
-                    format!("none of its ready endpoints has an {family} address, so {vip} refuses"),
+                    format!("no ready endpoint has an {family} address, so connections to {vip} are refused"),
                     format!("fairlead get endpoints {} -n {} -o yaml", self.facts.name, self.facts.namespace),
                 ));
             }
         }
     }
 
-    /// Nodes that a policy leaves without an endpoint.
+    /// Notes the nodes on which a `Local` traffic policy leaves the Service without an endpoint.
     fn policies(&self, findings: &mut Vec<Finding>) {
         let here: BTreeSet<&str> = self.ready().map(|endpoint| endpoint.node_name.as_str()).collect();
         let without: Vec<&str> =
@@ -351,21 +362,24 @@ impl<'a> Look<'a> {
         let nodes = without.join(", ");
         if self.spec.internal_traffic_policy.as_deref() == Some("Local") {
             findings.push(Finding::note(format!(
-                "internalTrafficPolicy is Local: its ClusterIP is silent on nodes without an endpoint ({nodes})"
+                "internalTrafficPolicy is Local: ClusterIP traffic is dropped on nodes without a ready \
+                     endpoint ({nodes})"
             )));
         }
         let external = self.spec.external_traffic_policy == "Local";
         if external && matches!(self.spec.r#type.as_str(), "NodePort" | "LoadBalancer") {
             findings.push(Finding::note(format!(
-                "externalTrafficPolicy is Local: from outside it is silent on nodes without an endpoint ({nodes})"
+                "externalTrafficPolicy is Local: external traffic is dropped on nodes without a ready \
+                     endpoint ({nodes})"
             )));
         }
     }
 
+    /// Checks that every node is live and has programmed the Service's latest change without errors or drift.
     fn nodes(&self, findings: &mut Vec<Finding>) {
         const NEXT: &str = "fairlead check";
         if self.facts.nodes.is_empty() {
-            findings.push(Finding::wrong("no node has an agent, so no kernel serves it", NEXT));
+            findings.push(Finding::wrong("no node has an agent, so the Service is not programmed anywhere", NEXT));
             return;
         }
         let mut trouble = Vec::new();
@@ -373,26 +387,26 @@ impl<'a> Look<'a> {
             let drift = self.facts.drift.get(&node.name).copied().unwrap_or_default();
             if !node.live {
                 trouble.push(format!(
-                    "node {} is silent: it may run with the rules of revision {}",
+                    "node {} has stopped sending heartbeats and may still be using the rules of revision {}",
                     node.name, node.acknowledged
                 ));
             } else if !node.error.is_empty() {
                 trouble.push(format!("node {}: {}", node.name, node.error));
             } else if node.acknowledged < self.revision {
                 trouble.push(format!(
-                    "node {} serves revision {}; the service last changed at {}",
+                    "node {} is at revision {}, but the Service last changed at revision {}",
                     node.name, node.acknowledged, self.revision
                 ));
             } else if drift > 0 {
                 trouble
-                    .push(format!("node {}: somebody else changed the kernel's rules, {drift} differences", node.name));
+                    .push(format!("node {}: another program changed the kernel rules ({drift} difference(s))", node.name));
             }
         }
         let count = self.facts.nodes.len();
         findings.push(if trouble.is_empty() {
-            Finding::fine(format!("{count} nodes serve revision {} and hold what they should", self.revision))
+            Finding::fine(format!("all nodes ({count}) have programmed revision {}, and none reports drift", self.revision))
         } else {
-            Finding::wrong(format!("{} of {count} nodes don't serve it as they should", trouble.len()), NEXT)
+            Finding::wrong(format!("{} of {count} nodes may not be serving the Service correctly", trouble.len()), NEXT)
                 .with(trouble)
         });
     }
@@ -401,7 +415,7 @@ impl<'a> Look<'a> {
         let domain = if self.facts.domain.is_empty() { "cluster.local" } else { &self.facts.domain };
         let name = format!("{}.{}.svc.{domain}", self.facts.name, self.facts.namespace);
         if self.spec.r#type == "ExternalName" {
-            return Finding::fine(format!("DNS: {name} is {}", self.spec.external_name));
+            return Finding::fine(format!("DNS: {name} is a CNAME for {}", self.spec.external_name));
         }
         let addresses: Vec<String> = if self.spec.cluster_ip == "None" {
             self.ready().map(|endpoint| endpoint.address.clone()).collect()
@@ -409,12 +423,13 @@ impl<'a> Look<'a> {
             self.spec.cluster_ips.clone()
         };
         if addresses.is_empty() {
-            return Finding::note(format!("DNS: {name} has no address while no endpoint is ready"));
+            return Finding::note(format!("DNS: {name} has no addresses until an endpoint is ready"));
         }
-        Finding::fine(format!("DNS: {name} is {}", addresses.join(", ")))
+        Finding::fine(format!("DNS: {name} resolves to {}", addresses.join(", ")))
     }
 
-    /// If all is well, the next thing to look at is a packet.
+    /// Returns the command to suggest when no check failed: `trace` if there is a ClusterIP and a live node, otherwise
+    /// `describe`.
     fn trace(&self) -> String {
         let node = self.facts.nodes.iter().find(|node| node.live).map(|node| node.name.as_str());
         match (self.spec.ports.first(), node) {
@@ -444,20 +459,20 @@ fn pairs(map: &BTreeMap<String, String>) -> String {
     map.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
-/// Why a pod is not ready; `None`: it is.
+/// Returns the reason a pod is not ready, or `None` if it is ready.
 fn unready(pod: &Pod) -> Option<String> {
     let status = pod.status.clone().unwrap_or_default();
     if pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty()) {
-        return Some("it is being deleted".to_owned());
+        return Some("being deleted".to_owned());
     }
     if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_empty()) {
-        return Some("it is on no node".to_owned());
+        return Some("not assigned to a node".to_owned());
     }
     if status.pod_ip.is_empty() && status.pod_ips.is_empty() {
-        return Some("it has no address yet".to_owned());
+        return Some("no IP address yet".to_owned());
     }
     let Some(ready) = status.conditions.iter().find(|one| one.r#type == "Ready") else {
-        return Some("nobody has reported on it yet".to_owned());
+        return Some("readiness has not been reported yet".to_owned());
     };
     if ready.status == "True" {
         return None;
@@ -478,7 +493,7 @@ fn target_name(port: &ServicePort) -> Option<&str> {
     }
 }
 
-/// Ports of a pod's containers, and of its sidecars.
+/// Returns the ports of a pod's containers, including sidecars.
 fn container_ports(pod: &Pod) -> impl Iterator<Item = &fairlead_proto::v1::ContainerPort> {
     pod.spec.iter().flat_map(|spec| {
         let sidecars = spec.init_containers.iter().filter(|one| one.restart_policy == "Always");

@@ -1,4 +1,4 @@
-//! Asks the servers for `check`: all of them as one, and each by its own address.
+//! Collects the facts for `check` from the cluster as a whole and from each server directly.
 
 use crate::client::Global;
 use crate::client::check::cluster::{Certificate, Cluster, Server, differ};
@@ -17,33 +17,36 @@ use fairlead_proto::v1::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Time of one server to answer.
+/// Timeout for a request to one server.
 const SERVER_WITHIN: Duration = Duration::from_secs(5);
-/// Time of its DNS.
+/// Timeout for a DNS query to one server.
 const DNS_WITHIN: Duration = Duration::from_secs(2);
-/// Looks at digests that differ, and the pause between two.
-const LOOKS: (usize, Duration) = (3, Duration::from_millis(300));
-/// Warnings older than this are history.
+/// How often to fetch the status again while the members' digests differ.
+const DIGEST_RECHECKS: usize = 3;
+/// Delay before each of those rechecks.
+const DIGEST_RECHECK_DELAY: Duration = Duration::from_millis(300);
+/// Maximum age of the `Warning` events to report, in seconds.
 const LATELY_S: i64 = 900;
-/// Events that are looked through for them.
+/// Maximum number of recent events to search for warnings.
 const EVENTS: u32 = 1_000;
 
 type Client = AccessClient<Link>;
 
-/// Now, milliseconds since the epoch.
+/// Returns the current time in milliseconds since the Unix epoch.
 fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// Everything that servers say of themselves. `status`: what they said first.
+/// Collects the facts about the servers. `status` is the cluster status fetched at the start of the check.
 ///
 /// # Errors
-/// None but those of the client's configuration: a server that doesn't answer is a finding.
+/// Fails if the client configuration is unusable or the status cannot be fetched again to recheck the digests. Errors
+/// from individual servers are recorded in the result.
 pub async fn cluster(global: &Global, servers: &Servers, status: StatusResponse) -> Result<Cluster, Failure> {
     let mut again = Vec::new();
-    while differ(&status).is_some() && again.len() < LOOKS.0 {
-        tokio::time::sleep(LOOKS.1).await;
+    while differ(&status).is_some() && again.len() < DIGEST_RECHECKS {
+        tokio::time::sleep(DIGEST_RECHECK_DELAY).await;
         again.push(servers.status().await?);
     }
     let reached = status.members.iter().filter(|member| !member.grpc_address.is_empty());
@@ -51,7 +54,7 @@ pub async fn cluster(global: &Global, servers: &Servers, status: StatusResponse)
     let each = futures::future::join_all(asked).await;
     let own = global.target()?.credentials.and_then(|credentials| {
         let to_s = tls::not_after(&credentials.certificate)?;
-        Some(Certificate { of: "this client's".to_owned(), authority: false, from_s: 0, to_s })
+        Some(Certificate { of: "this client".to_owned(), authority: false, from_s: 0, to_s })
     });
     let now_s = now_ms() / 1_000;
     let list = async |mut client: Client, request| client.list_tokens(request).await;
@@ -70,11 +73,12 @@ pub async fn cluster(global: &Global, servers: &Servers, status: StatusResponse)
     })
 }
 
-/// Without a quorum some questions would wait for one.
-async fn briefly<T>(answer: impl Future<Output = Result<T, Failure>>) -> Result<T, String> {
-    match tokio::time::timeout(SERVER_WITHIN, answer).await {
+/// Limits a request to [`SERVER_TIMEOUT`]. Without a quorum, some requests would otherwise wait for the full request
+/// timeout.
+async fn briefly<T>(request: impl Future<Output = Result<T, Failure>>) -> Result<T, String> {
+    match tokio::time::timeout(SERVER_WITHIN, request).await {
         Ok(answer) => answer.map_err(|failure| failure.text()),
-        Err(_) => Err(format!("no answer within {} s", SERVER_WITHIN.as_secs())),
+        Err(_) => Err(format!("no response within {} s", SERVER_WITHIN.as_secs())),
     }
 }
 
@@ -101,12 +105,13 @@ fn is_warning(event: &HistoryEvent, now_s: i64) -> bool {
     event.r#type == "Warning" && now_s.saturating_sub(at) < LATELY_S
 }
 
-/// Returns the status and clocks of the servers that were named, for a host that may not have joined yet.
+/// Returns the cluster status and this host's clock skew against each server that responds. The host need not have
+/// joined.
 pub async fn status_and_skews(servers: &Servers) -> Result<(StatusResponse, Vec<Skew>), String> {
     let before = now_ms();
     let status = servers.status().await.map_err(|failure| failure.text())?;
     let first = skew((before, now_ms()), &status);
-    let others = status.members.iter().filter(|one| one.name != status.server && !one.grpc_address.is_empty());
+    let others = status.members.iter().filter(|member| member.name != status.server && !member.grpc_address.is_empty());
     let asked = others.map(|member| async move {
         let one = servers.only(&member.grpc_address, SERVER_WITHIN);
         let before = now_ms();
@@ -117,19 +122,21 @@ pub async fn status_and_skews(servers: &Servers) -> Result<(StatusResponse, Vec<
     Ok((status, first.into_iter().chain(others.into_iter().flatten()).collect()))
 }
 
-/// How far this clock is before the answering server's, which was read between two moments here.
+/// Returns the bounds on how far the local clock is ahead of the responding server's. `before` and `after` are the
+/// local times around the request. Returns `None` if the server did not report its time.
 fn skew((before, after): (i64, i64), status: &StatusResponse) -> Option<Skew> {
     let own = status.members.iter().find(|member| member.name == status.server)?;
     let theirs = i64::try_from(own.clock_ms).ok().filter(|ms| *ms > 0)?;
     Some(Skew { of: own.name.clone(), low_ms: before.saturating_sub(theirs), high_ms: after.saturating_sub(theirs) })
 }
 
+/// Queries one member directly for its clock, certificates and DNS serial.
 async fn server(servers: &Servers, member: &MemberStatus, domain: &str) -> Server {
     let one = servers.only(&member.grpc_address, SERVER_WITHIN);
     let clock = async {
         let before = now_ms();
         let status = one.status().await.map_err(|failure| failure.text())?;
-        skew((before, now_ms()), &status).ok_or_else(|| "it doesn't tell its time".to_owned())
+        skew((before, now_ms()), &status).ok_or_else(|| "the server did not report its time".to_owned())
     };
     let certificates = async {
         let list = async |mut client: Client, request| client.certificates(request).await;
@@ -148,15 +155,16 @@ async fn server(servers: &Servers, member: &MemberStatus, domain: &str) -> Serve
     Server { name: member.name.clone(), clock, certificates, dns }
 }
 
+/// Queries the DNS server at `address` for the serial number in the SOA record of `domain`.
 async fn serial(address: &str, domain: &str) -> Result<u32, String> {
     let found = tokio::net::lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.next();
-    let at = found.ok_or_else(|| format!("{address} has no address"))?;
+    let at = found.ok_or_else(|| format!("{address} does not resolve to an IP address"))?;
     let reply = resolve(at, (domain, Kind::Soa), DNS_WITHIN).await?;
     let serial = reply.records.iter().find_map(|record| match record {
         Record::Serial(serial) => Some(*serial),
         _ => None,
     });
-    serial.ok_or_else(|| format!("{} without the zone's SOA", reply.code_name()))
+    serial.ok_or_else(|| format!("the {} response contains no SOA record for the zone", reply.code_name()))
 }
 
 fn certificate(one: &CertificateStatus) -> Option<Certificate> {
@@ -175,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_read_between_two_moments() {
+    fn skew_is_bounded_by_request_times() {
         let own = MemberStatus { name: "n1".into(), clock_ms: 10_000, ..MemberStatus::default() };
         let status = StatusResponse { members: vec![own], server: "n1".into(), ..StatusResponse::default() };
         let seen = skew((9_990, 10_040), &status).unwrap();
@@ -187,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_completed_startup_is_not_a_warning() {
+    fn completed_pod_startup_is_not_a_warning() {
         let event = |line: &str| {
             let (pod, reason) = line.split_once(' ').unwrap();
             let key = Some(Key::new(ObjectKind::Pod, "default", pod).to_wire());
@@ -199,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn only_warnings_of_late_count() {
+    fn only_recent_warnings_count() {
         let event =
             |kind: &str, time: &str| HistoryEvent { r#type: kind.into(), time: time.into(), ..HistoryEvent::default() };
         let now = "2026-01-01T10:00:00Z".parse::<jiff::Timestamp>().unwrap().as_second();

@@ -1,4 +1,4 @@
-//! Whether the servers are as they should be, by what each says, and what others see of it. Pure.
+//! Evaluates the facts collected from the servers into findings. Pure.
 
 use crate::client::check::host::{Skew, skew};
 use crate::client::check::{Section, topic};
@@ -7,62 +7,62 @@ use crate::client::findings::Finding;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
 use std::collections::BTreeMap;
 
-/// Log entries that a member may be behind the foremost.
+/// Number of log entries by which a member may trail the most advanced member without a warning.
 const BEHIND: u64 = 1_000;
 const DAY_S: i64 = 86_400;
-/// An authority should be rotated this long before its end, seconds.
+/// How long before a CA expires to warn, in seconds.
 const AUTHORITY_S: i64 = 90 * DAY_S;
-/// A certificate whose beginning isn't known should be renewed this long before its end, seconds.
+/// How long before a certificate with an unknown start time expires to warn, in seconds.
 const OTHER_S: i64 = 5 * DAY_S;
-/// Warnings named.
+/// Maximum number of `Warning` events listed.
 const NAMED: usize = 5;
 
-/// A certificate's life.
+/// The validity period of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// Whose.
+    /// The certificate's owner, as shown in findings.
     pub of: String,
-    /// It signs others.
+    /// True for a CA certificate.
     pub authority: bool,
-    /// Begin, seconds since the epoch; 0 = not known.
+    /// Start of validity, in seconds since the Unix epoch. Zero if unknown.
     pub from_s: i64,
-    /// End.
+    /// End of validity, in seconds since the Unix epoch.
     pub to_s: i64,
 }
 
-/// What one server said when it was asked from here.
+/// The results of querying one server directly from this host.
 #[derive(Clone, Debug)]
 pub struct Server {
-    /// Its name.
+    /// The member name.
     pub name: String,
-    /// Its clock, or why it doesn't answer.
+    /// This host's clock skew against the server, or the error from querying it.
     pub clock: Result<Skew, String>,
-    /// Certificates that it knows, or why it doesn't say.
+    /// The certificates that the server reported, or the error from requesting them.
     pub certificates: Result<Vec<Certificate>, String>,
-    /// The serial number of its zone, or what came instead; `None`: where it answers isn't known.
+    /// The zone's SOA serial or the DNS error. `None` if the server's DNS address is unknown.
     pub dns: Option<Result<u32, String>>,
 }
 
-/// What was seen of the servers.
+/// The facts collected about the cluster's servers.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// Before anything else.
+    /// The cluster status, fetched before all other facts.
     pub status: StatusResponse,
-    /// Again, if digests differed.
+    /// Later statuses, fetched only while the digests differed.
     pub again: Vec<StatusResponse>,
-    /// Each server.
+    /// The results of querying each server.
     pub servers: Vec<Server>,
-    /// Tokens, or why they aren't shown.
+    /// The join tokens, or the error from listing them.
     pub tokens: Result<Vec<TokenStatus>, String>,
-    /// End of the certificate that this client shows.
+    /// This client's certificate, if it uses one.
     pub own: Option<Certificate>,
-    /// Warnings of late.
+    /// Recent `Warning` events, oldest first.
     pub warnings: Vec<HistoryEvent>,
-    /// Now, seconds since the epoch.
+    /// The current time, in seconds since the Unix epoch.
     pub now_s: i64,
 }
 
-/// Everything about the servers.
+/// Runs all server checks and returns the sections that have findings.
 pub fn judge(cluster: &Cluster) -> Vec<Section> {
     let sections = [
         Section::new("servers", servers(cluster)),
@@ -90,36 +90,38 @@ fn servers(cluster: &Cluster) -> Vec<Finding> {
 fn member(member: &MemberStatus, foremost: u64) -> Finding {
     let MemberStatus { name, error, applied_index, .. } = member;
     if !error.is_empty() && member.grpc_address.is_empty() && !member.voter {
-        // Raft doesn't have it.
+        // This server is not part of the Raft membership.
         return Finding::warn(error.clone(), "fairlead member list").see(topic::MEMBERS);
     }
     if !error.is_empty() {
         let hint = format!(
-            "is its process there, and port 7401 reachable from the others? systemctl status fairlead-server on {name}"
+            "run `systemctl status fairlead-server` on {name}, and check that the other servers can reach its \
+                 port 7401"
         );
-        return Finding::wrong(format!("{name} doesn't answer the others: {error}"), hint).see(topic::MEMBERS);
+        return Finding::wrong(format!("{name} is unreachable from the other servers: {error}"), hint).see(topic::MEMBERS);
     }
     let behind = foremost.saturating_sub(*applied_index);
     if behind > BEHIND {
-        let hint = "it catches up, or its disk or network is too slow; its reads wait meanwhile";
+        let hint = "the member is catching up, or its disk or network is too slow; reads from it are delayed until it \
+             catches up";
         return Finding::warn(format!("{name} is {behind} log entries behind"), hint).see(topic::MEMBERS);
     }
     let part = match (member.leader, member.voter) {
-        (true, _) => "leads",
-        (_, true) => "votes",
+        (true, _) => "is the leader",
+        (_, true) => "is a voter",
         _ => "is a learner",
     };
-    let drained = if member.drained { ", and is told not to lead" } else { "" };
-    Finding::fine(format!("{name} {part}{drained}, at index {applied_index} of term {}", member.term))
+    let drained = if member.drained { " (drained from leadership)" } else { "" };
+    Finding::fine(format!("{name} {part}{drained}, at index {applied_index} in term {}", member.term))
 }
 
 fn leader(members: &[MemberStatus]) -> Finding {
     let leads = members.iter().filter(|member| member.leader && member.error.is_empty());
     match leads.max_by_key(|member| member.term) {
-        Some(leader) => Finding::fine(format!("{} leads in term {}", leader.name, leader.term)),
+        Some(leader) => Finding::fine(format!("{} is the leader in term {}", leader.name, leader.term)),
         None => {
-            let hint = "nothing can be written: a majority of the voters has to reach each other at port 7401";
-            Finding::wrong("nobody leads", hint).see(topic::LEADER)
+            let hint = "writes fail until a majority of the voters can reach each other on port 7401";
+            Finding::wrong("the cluster has no leader", hint).see(topic::LEADER)
         }
     }
 }
@@ -128,17 +130,17 @@ fn voters(members: &[MemberStatus]) -> Option<Finding> {
     let all = members.iter().filter(|member| member.voter).count();
     let there = members.iter().filter(|member| member.voter && member.error.is_empty()).count();
     if there * 2 <= all {
-        let hint = "bring the others back; if they are lost for good: fairlead operator recover";
-        return Some(Finding::wrong(format!("{there} of {all} voters are there: no quorum"), hint).see(topic::LEADER));
+        let hint = "restart the missing voters; if they are permanently lost, use `fairlead operator recover`";
+        return Some(Finding::wrong(format!("no quorum: only {there} of {all} voters are reachable"), hint).see(topic::LEADER));
     }
     match all {
-        1 => Some(Finding::note("one voter: nothing goes on without it")),
-        2 | 4 => Some(Finding::note(format!("{all} voters survive no more failures than {} would", all - 1))),
+        1 => Some(Finding::note("the cluster has a single voter and is unavailable whenever it is down")),
+        2 | 4 => Some(Finding::note(format!("{all} voters tolerate no more failures than {} would; use an odd number", all - 1))),
         _ => None,
     }
 }
 
-/// Two members whose states at one index differ.
+/// Returns the names of two members whose state digests differ at the same log index.
 pub fn differ(status: &StatusResponse) -> Option<(String, String)> {
     let mut seen: BTreeMap<u64, &MemberStatus> = BTreeMap::new();
     let says = |member: &&MemberStatus| member.error.is_empty() && !member.state_digest.is_empty();
@@ -153,14 +155,16 @@ pub fn differ(status: &StatusResponse) -> Option<(String, String)> {
     None
 }
 
-/// A member says its index and its digest a moment apart: only what differs again and again does.
+/// Reports a digest mismatch only if it appears in every recheck. A member reads its index and its digest at slightly
+/// different times, so a single mismatch can be spurious.
 fn digests(cluster: &Cluster) -> Option<Finding> {
     let (one, other) = differ(&cluster.status)?;
     if cluster.again.is_empty() || cluster.again.iter().any(|status| differ(status).is_none()) {
         return None;
     }
-    let hint = "the leader stops who differs from the majority; keep its data directory, and let it join anew";
-    Some(Finding::wrong(format!("the states of {one} and {other} differ"), hint).see(topic::DIGESTS))
+    let hint = "the leader stops a member that differs from the majority; keep its data directory for analysis and \
+         rejoin it with an empty one";
+    Some(Finding::wrong(format!("the state digests of {one} and {other} differ"), hint).see(topic::DIGESTS))
 }
 
 fn versions(status: &StatusResponse) -> Option<Finding> {
@@ -169,14 +173,14 @@ fn versions(status: &StatusResponse) -> Option<Finding> {
     if least < most {
         let old = status.members.iter().filter(|member| member.error.is_empty() && member.machine_version == least);
         let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
-        let hint = "what newer programs know is refused until the last one is replaced";
-        return Some(Finding::warn(format!("{} run an older program", old.join(", ")), hint).see(topic::VERSIONS));
+        let hint = "upgrade them; features of the newer version are rejected until every member supports it";
+        return Some(Finding::warn(format!("members running an older version: {}", old.join(", ")), hint).see(topic::VERSIONS));
     }
     Some(Finding::fine(format!("machine version {}", status.machine_version)))
 }
 
 fn alarms(status: &StatusResponse) -> Vec<Finding> {
-    let hint = "it clears by itself when its reason is gone";
+    let hint = "fix the cause; the alarm then clears automatically";
     status.alarms.iter().map(|alarm| Finding::wrong(alarm.as_str(), hint).see(topic::ALARMS)).collect()
 }
 
@@ -184,8 +188,8 @@ fn clocks(cluster: &Cluster) -> Vec<Finding> {
     let clock = |server: &Server| match &server.clock {
         Ok(seen) => skew("this host's clock", seen),
         Err(error) => {
-            let hint = "others may reach it: look at port 7400 between this host and that server";
-            Finding::warn(format!("{} can't be asked from here: {error}", server.name), hint).see(topic::MEMBERS)
+            let hint = "check that this host can reach the server on port 7400; other hosts may be unaffected";
+            Finding::warn(format!("failed to query {} from this host: {error}", server.name), hint).see(topic::MEMBERS)
         }
     };
     cluster.servers.iter().map(clock).collect()
@@ -195,24 +199,25 @@ fn dns(cluster: &Cluster) -> Vec<Finding> {
     let answer = |server: &Server| {
         let name = &server.name;
         match &server.dns {
-            None => Finding::note(format!("{name} doesn't tell where it answers")),
+            None => Finding::note(format!("{name} did not report its DNS address")),
             Some(Ok(serial)) if is_older(*serial, cluster.status.revision) => {
                 let text =
-                    format!("{name} answers from revision {serial}, and {} was there before", cluster.status.revision);
-                Finding::wrong(text, "it reaches no quorum, or another server answers at its address").see(topic::DNS)
+                    format!("{name} answers from revision {serial}, but the cluster had already reached revision {}", cluster.status.revision);
+                Finding::wrong(text, "check that the server can reach a quorum and that no other DNS server is using its address").see(topic::DNS)
             }
             Some(Ok(serial)) => Finding::fine(format!("{name} answers from revision {serial}")),
             Some(Err(error)) => {
-                let hint = "is its port open, for UDP, and does it reach a quorum? dig @ADDRESS -p PORT DOMAIN SOA";
-                Finding::wrong(format!("{name} doesn't answer: {error}"), hint).see(topic::DNS)
+                let hint = "check that its DNS port is open for UDP and that it can reach a quorum; test with `dig \
+                     @ADDRESS -p PORT DOMAIN SOA`";
+                Finding::wrong(format!("DNS query to {name} failed: {error}"), hint).see(topic::DNS)
             }
         }
     };
-    // Of one that can't be asked at all enough is said.
+    // Skip unreachable servers, which the clocks section already reports.
     cluster.servers.iter().filter(|server| server.clock.is_ok()).map(answer).collect()
 }
 
-/// Serial numbers are of 32 bits, and go round (RFC 1982).
+/// Returns true if `serial` is older than `revision`. DNS serials have 32 bits and wrap around (RFC 1982).
 fn is_older(serial: u32, revision: u64) -> bool {
     let wanted = u32::try_from(revision & u64::from(u32::MAX)).unwrap_or(u32::MAX);
     wanted != serial && wanted.wrapping_sub(serial) < 1 << 31
@@ -230,7 +235,7 @@ fn certificates(cluster: &Cluster) -> Vec<Finding> {
                     seen.push(one);
                 }
             }
-            Err(error) => findings.push(Finding::note(format!("{} doesn't show its own: {error}", server.name))),
+            Err(error) => findings.push(Finding::note(format!("failed to list the certificates of {}: {error}", server.name))),
         }
     }
     let nodes = cluster.status.nodes.iter().filter(|node| node.certificate_ends_s > 0);
@@ -242,7 +247,7 @@ fn certificates(cluster: &Cluster) -> Vec<Finding> {
     };
     findings.extend(nodes.map(|one| certificate(&node(one), now)));
     if findings.is_empty() {
-        findings.push(Finding::note("none: everything is plaintext (--insecure)"));
+        findings.push(Finding::note("no certificates: the cluster runs without TLS (--insecure)"));
     }
     findings
 }
@@ -252,18 +257,19 @@ fn certificate(one: &Certificate, now_s: i64) -> Finding {
     let soon = match (one.authority, one.from_s) {
         (true, _) => AUTHORITY_S,
         (false, 0) => OTHER_S,
-        // Members renew theirs when a third of its life is left.
+        // Members renew with a third of the lifetime left, so a sixth means that renewal is failing.
         (false, from_s) => one.to_s.saturating_sub(from_s) / 6,
     };
     let hint = match one.authority {
-        true => "fairlead cert rotate, and retire the old one when everything is renewed",
+        true => "run `fairlead cert rotate`, then retire the old CA once all certificates have been renewed",
         false => {
-            "members and nodes renew theirs by themselves: look at its log; of a user, make a new one: fairlead user create"
+            "members and nodes renew automatically, so check their logs for errors; for a user, issue a new \
+                 certificate with `fairlead user create`"
         }
     };
-    let text = format!("{}: {} left", one.of, human(left.saturating_mul(1_000)));
+    let text = format!("{}: expires in {}", one.of, human(left.saturating_mul(1_000)));
     match left {
-        ..=0 => Finding::wrong(format!("{}: its life is over", one.of), hint).see(topic::CERTIFICATES),
+        ..=0 => Finding::wrong(format!("{}: expired", one.of), hint).see(topic::CERTIFICATES),
         left if left <= soon => Finding::warn(text, hint).see(topic::CERTIFICATES),
         _ => Finding::fine(text),
     }
@@ -272,21 +278,21 @@ fn certificate(one: &Certificate, now_s: i64) -> Finding {
 fn tokens(cluster: &Cluster) -> Vec<Finding> {
     let tokens = match &cluster.tokens {
         Ok(tokens) => tokens,
-        Err(error) => return vec![Finding::note(format!("they aren't shown: {error}"))],
+        Err(error) => return vec![Finding::note(format!("failed to list join tokens: {error}"))],
     };
     let mut findings = Vec::new();
     let eternal = tokens.iter().filter(|token| token.expires.is_empty() && !token.single_use);
     for token in eternal {
-        let text = format!("token {} lets {}s in for ever", token.id, token.role);
-        let hint = format!("fairlead token delete {}; make one with a --ttl when it is needed", token.id);
+        let text = format!("token {} never expires and lets any number of {}s join", token.id, token.role);
+        let hint = format!("run `fairlead token delete {}`, and create a token with --ttl when you need one", token.id);
         findings.push(Finding::warn(text, hint).see(topic::TOKENS));
     }
     let over = tokens.iter().filter(|token| token.expired).count();
     if over > 0 {
-        findings.push(Finding::note(format!("{over} are over, and may be deleted")));
+        findings.push(Finding::note(format!("{over} expired token(s) can be deleted")));
     }
     if findings.is_empty() {
-        findings.push(Finding::fine(format!("{} in force, none for ever", tokens.len())));
+        findings.push(Finding::fine(format!("{} active join token(s); all expire or are single-use", tokens.len())));
     }
     findings
 }
@@ -300,7 +306,7 @@ fn warnings(cluster: &Cluster) -> Vec<Finding> {
         format!("{} {} {of}: {}", event.time, event.reason, event.message)
     };
     let newest = cluster.warnings.iter().rev().take(NAMED);
-    let note = Finding::note(format!("{} of them", cluster.warnings.len()));
+    let note = Finding::note(format!("{} Warning event(s), newest first", cluster.warnings.len()));
     vec![note.with(newest.map(told).collect()).see(topic::WARNINGS)]
 }
 
@@ -359,12 +365,12 @@ mod tests {
     }
 
     #[test]
-    fn a_good_cluster_is_well() {
+    fn healthy_cluster_has_no_warnings() {
         let found = findings(|_| {});
         assert_eq!(odd(&found), Vec::<&Finding>::new());
         let authorities = found.iter().filter(|one| one.text.starts_with("client CA")).count();
-        assert_eq!(authorities, 1, "what all say is said once: {found:?}");
-        assert!(found.iter().any(|one| one.text == "node w1: 23d left"), "{found:?}");
+        assert_eq!(authorities, 1, "a CA that all servers report must be listed once: {found:?}");
+        assert!(found.iter().any(|one| one.text == "node w1: expires in 23d"), "{found:?}");
         let plain = findings(|cluster| {
             (cluster.own, cluster.servers) = (None, Vec::new());
             cluster.status.nodes.clear();
@@ -375,27 +381,27 @@ mod tests {
 
     #[test]
     #[allow(clippy::too_many_lines, reason = "a table")]
-    fn what_is_wrong_with_servers_has_its_level_its_reason_and_a_hint() {
+    fn each_server_problem_has_level_message_and_hint() {
         type Change = fn(&mut Cluster);
         let table: [(Change, Level, &str, &str); 17] = [
             (
                 |all| all.status.members[0].error = "no answer within 1 s".into(),
                 Level::Wrong,
-                "n1 doesn't answer the others: no answer within 1 s",
+                "n1 is unreachable from the other servers: no answer within 1 s",
                 "systemctl status",
             ),
-            (|all| all.status.members[1].leader = false, Level::Wrong, "nobody leads", "7401"),
+            (|all| all.status.members[1].leader = false, Level::Wrong, "the cluster has no leader", "7401"),
             (|all| all.status.members[0].applied_index = 3_000, Level::Warn, "n1 is 2000 log entries behind", "disk"),
-            (|all| all.status.members[2].machine_version = 3, Level::Warn, "n3 run an older program", "replaced"),
-            (|all| all.status.alarms = vec!["a disk".into()], Level::Wrong, "a disk", "by itself"),
+            (|all| all.status.members[2].machine_version = 3, Level::Warn, "members running an older version: n3", "upgrade"),
+            (|all| all.status.alarms = vec!["a disk".into()], Level::Wrong, "a disk", "automatically"),
             (
                 |all| {
                     all.status.members[0].state_digest = "cd".into();
                     all.again = vec![all.status.clone(); 2];
                 },
                 Level::Wrong,
-                "the states of n1 and n2 differ",
-                "join anew",
+                "the state digests of n1 and n2 differ",
+                "rejoin",
             ),
             (
                 |all| all.servers[0].clock = Ok(Skew { of: "n1".into(), low_ms: 2_000, high_ms: 2_100 }),
@@ -406,19 +412,19 @@ mod tests {
             (
                 |all| all.servers[0].clock = Err("refused".into()),
                 Level::Warn,
-                "n1 can't be asked from here: refused",
+                "failed to query n1 from this host: refused",
                 "7400",
             ),
-            (|all| all.servers[0].dns = Some(Ok(69)), Level::Wrong, "revision 69, and 70 was there", "quorum"),
+            (|all| all.servers[0].dns = Some(Ok(69)), Level::Wrong, "revision 69, but the cluster had already reached revision 70", "quorum"),
             (
                 |all| all.servers[0].dns = Some(Err("SERVFAIL".into())),
                 Level::Wrong,
-                "n1 doesn't answer: SERVFAIL",
+                "DNS query to n1 failed: SERVFAIL",
                 "dig",
             ),
-            (|all| all.own.as_mut().unwrap().to_s = 900, Level::Wrong, "this client: its life is over", "user create"),
-            (|all| all.own.as_mut().unwrap().to_s = 3 * DAY_S, Level::Warn, "this client: 2d23h left", "user create"),
-            (|all| all.status.nodes[0].certificate_ends_s = 4_600, Level::Warn, "w1: 60m left", "its log"),
+            (|all| all.own.as_mut().unwrap().to_s = 900, Level::Wrong, "this client: expired", "user create"),
+            (|all| all.own.as_mut().unwrap().to_s = 3 * DAY_S, Level::Warn, "this client: expires in 2d23h", "user create"),
+            (|all| all.status.nodes[0].certificate_ends_s = 4_600, Level::Warn, "w1: expires in 60m", "their logs"),
             (|all| all.servers[0].certificates.as_mut().unwrap()[0].to_s = 101_000, Level::Fine, "", ""),
             (
                 |all| {
@@ -428,8 +434,8 @@ mod tests {
                     all.servers.truncate(1);
                 },
                 Level::Warn,
-                "server of n1: 3d11h left",
-                "its log",
+                "server of n1: expires in 3d11h",
+                "their logs",
             ),
             (
                 |all| {
@@ -438,7 +444,7 @@ mod tests {
                     }
                 },
                 Level::Warn,
-                "client CA: 60d left",
+                "client CA: expires in 60d",
                 "cert rotate",
             ),
             (
@@ -447,7 +453,7 @@ mod tests {
                     all.tokens = Ok(vec![token]);
                 },
                 Level::Warn,
-                "token abc lets agents in for ever",
+                "token abc never expires and lets any number of agents join",
                 "token delete abc",
             ),
         ];
@@ -465,17 +471,17 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_is_gone_is_said_beside_its_members() {
+    fn reports_lost_quorum_and_missing_leader() {
         let found = findings(|all| {
             all.status.members[0].error = "gone".into();
             all.status.members[1].error = "gone".into();
         });
         let texts: Vec<&str> = odd(&found).iter().map(|one| one.text.as_str()).collect();
-        assert!(texts.contains(&"1 of 3 voters are there: no quorum") && texts.contains(&"nobody leads"), "{texts:?}");
+        assert!(texts.contains(&"no quorum: only 1 of 3 voters are reachable") && texts.contains(&"the cluster has no leader"), "{texts:?}");
     }
 
     #[test]
-    fn digests_differ_only_if_they_do_so_again() {
+    fn ignores_transient_digest_mismatch() {
         let mut status = cluster().status;
         assert_eq!(differ(&status), None);
         status.members[0].state_digest = "cd".into();
@@ -486,11 +492,11 @@ mod tests {
         });
         assert_eq!(odd(&once), Vec::<&Finding>::new());
         status.members[0].applied_index += 1;
-        assert_eq!(differ(&status), None, "other indices say nothing");
+        assert_eq!(differ(&status), None, "digests at different indexes are not comparable");
     }
 
     #[test]
-    fn serial_numbers_go_round() {
+    fn serial_comparison_wraps_around() {
         assert!(is_older(9, 10) && !is_older(10, 10) && !is_older(11, 10));
         assert!(!is_older(2, u64::from(u32::MAX)) && is_older(u32::MAX, (1 << 32) + 1));
     }

@@ -5,7 +5,7 @@ use crate::client::findings::Finding;
 use fairlead_proto::model::host::MAX_SERVICES;
 use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 
-/// Services named in one finding.
+/// Maximum number of Services listed in one finding.
 const NAMED: usize = 5;
 
 /// Returns the findings for one node. The last report of a node without a live lease is stale and is not used.
@@ -14,8 +14,8 @@ pub fn judge(node: &NodeProgress) -> Vec<Finding> {
         return Vec::new();
     }
     if is_unreported(node) {
-        let hint = "upgrade its agent; reports are stored once every server supports machine version 9";
-        let text = "its host's routes, forwarding and firewall were not examined: there is no host report";
+        let hint = "upgrade the node's agent; host reports are stored once every server supports machine version 9";
+        let text = "the host's routes, forwarding and firewall were not examined: the node has no host report";
         return vec![Finding::unexamined(text, hint).see(topic::HOST_CONDITIONS)];
     }
     let (passed, others): (Vec<_>, Vec<_>) =
@@ -39,7 +39,7 @@ pub fn finding(node: &str, condition: &HostCondition) -> Finding {
     let text = |verdict: &str| format!("{} {verdict} on node {node}{reason}{cause}", r#type);
     let hint = if fix.is_empty() { format!("fairlead describe node {node}") } else { fix.clone() };
     let finding = match condition.state() {
-        HostConditionState::Ok => Finding::fine(text("holds")),
+        HostConditionState::Ok => Finding::fine(text("passes")),
         HostConditionState::Warning => Finding::warn(text("needs attention"), hint),
         HostConditionState::Failing => Finding::wrong(text("fails"), hint),
         HostConditionState::Unknown => Finding::unexamined(text("could not be examined"), hint),
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn each_state_has_its_level_and_each_type_its_section() {
+    fn maps_state_to_level_and_type_to_topic() {
         let states = [
             ("ForwardingEnabled", HostConditionState::Failing),
             ("NodeAddressAssigned", HostConditionState::Ok),
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_report_is_an_incomplete_check_unless_no_kernel_is_programmed() {
+    fn missing_report_is_incomplete_except_in_dry_run() {
         assert!(judge(&node("iptables", &[]))[0].incomplete);
         assert_eq!(judge(&node("dry-run", &[])), []);
     }

@@ -1,5 +1,7 @@
-//! Looks at this host for `check --pre`. It changes nothing but a file for the disk's sake, which it removes. What can't be
-//! found out is absent in what it gives, and judged elsewhere.
+//! Collects facts about this host for `check --pre`.
+//!
+//! The only change to the host is a temporary file for the fsync test. Facts that cannot be determined are left empty,
+//! and evaluating them is up to the caller.
 
 use crate::client::check::host::{Disk, Host, MODULES, Module, Port, Roles, Skew, Trial};
 use fairlead_agent::kernel::Kernel as _;
@@ -16,11 +18,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Synced writes that are measured, and how large they are.
-const FSYNCS: (usize, usize) = (50, 4_096);
-/// A disk that is so slow has been measured enough.
+/// Number of synced writes to measure.
+const FSYNC_SAMPLES: usize = 50;
+/// Size of each synced write.
+const FSYNC_WRITE_BYTES: usize = 4_096;
+/// Time after which the fsync test stops early, because the disk is clearly slow.
 const FSYNC_WITHIN: Duration = Duration::from_secs(20);
-/// A program gets this long.
+/// Timeout for an external command.
 const PROGRAM_WITHIN: Duration = Duration::from_secs(5);
 const SETTINGS: [&str; 12] = [
     "net.ipv4.ip_forward",
@@ -36,7 +40,7 @@ const SETTINGS: [&str; 12] = [
     "net.netfilter.nf_conntrack_tcp_loose",
     "net.netfilter.nf_conntrack_tcp_be_liberal",
 ];
-/// A server's ports, if nobody says.
+/// A server's default ports, as (flag, port, is TCP).
 const PORTS: [(&str, u16, bool); 6] = [
     ("--listen-grpc", 7400, true),
     ("--listen-peer", 7401, true),
@@ -45,7 +49,7 @@ const PORTS: [(&str, u16, bool); 6] = [
     ("--listen-dns", 53, true),
     ("--listen-dns", 53, false),
 ];
-/// What our rules are made of, as `nft` writes it.
+/// The nftables features that Fairlead's rules use, each with an `nft` snippet that tests it.
 const NFT_PARTS: [(&str, &str); 4] = [
     ("sets", "set s { type ipv4_addr . inet_proto . inet_service; elements = { 192.0.2.1 . tcp . 80 }; }"),
     ("maps", "map m { type inet_proto . ipv4_addr . inet_service : ipv4_addr . inet_service; }"),
@@ -56,11 +60,11 @@ const NFT_PARTS: [(&str, &str); 4] = [
     ),
 ];
 
-/// Looks at everything; blocks.
+/// Collects all facts about this host. Blocks on disk IO and external commands.
 pub fn look(roles: Roles, data_dir: &Path, skews: Result<Vec<Skew>, String>) -> Host {
     let root = nix::unistd::geteuid().is_root();
     let may = may_program();
-    let unable = || Err("it can't be tried without CAP_NET_ADMIN".to_owned());
+    let unable = || Err("cannot be tested without CAP_NET_ADMIN".to_owned());
     let tried = |trial: &dyn Fn() -> Trial| if may { trial() } else { unable() };
     let nftables = tried(&|| Nftables::new(None).check().map_err(|error| error.to_string()));
     let ipvs = tried(&|| Ipvs::new(None).check().map_err(|error| error.to_string()));
@@ -116,7 +120,7 @@ fn flavor() -> String {
     said.split(['(', ')']).nth(1).unwrap_or_default().to_owned()
 }
 
-/// Both kinds have rules.
+/// Returns true if both iptables-legacy and iptables-nft have rules.
 fn mixed() -> bool {
     let has = |program: &str| {
         let saved = run(program, &[], "").unwrap_or_default();
@@ -148,14 +152,15 @@ fn port((flag, port, tcp): &(&'static str, u16, bool)) -> Port {
         false => ("udp", UdpSocket::bind(at).map(drop)),
     };
     let why = |error: io::Error| match error.kind() {
-        io::ErrorKind::AddrInUse => "another process has it".to_owned(),
-        io::ErrorKind::PermissionDenied => "that needs root, or CAP_NET_BIND_SERVICE".to_owned(),
+        io::ErrorKind::AddrInUse => "another process is using it".to_owned(),
+        io::ErrorKind::PermissionDenied => "binding it requires root or CAP_NET_BIND_SERVICE".to_owned(),
         _ => error.to_string(),
     };
     Port { flag, port: format!("{port}/{name}"), free: tried.map_err(why) }
 }
 
-/// Whether somebody keeps the clock, as far as those say who do.
+/// Returns whether systemd-timesyncd, chrony or `timedatectl` reports a synchronized clock, or `None` if none of them
+/// responds.
 fn synchronized() -> Option<bool> {
     if Path::new("/run/systemd/timesync/synchronized").exists() {
         return Some(true);
@@ -170,7 +175,8 @@ fn synchronized() -> Option<bool> {
     }
 }
 
-/// Runs a program within its time; `Err`: why it said nothing good.
+/// Runs a command with [`COMMAND_TIMEOUT`] and returns its standard output. On failure, returns the first non-empty
+/// line of its standard error or a description of what went wrong.
 fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String> {
     let mut command = Command::new(program);
     command.args(arguments).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -184,18 +190,18 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String>
     let Ok(output) = ended.recv_timeout(PROGRAM_WITHIN) else {
         let _ = nix::sys::signal::kill(id, nix::sys::signal::Signal::SIGKILL);
         let _ = waiting.join();
-        return Err(format!("{program} took longer than {} s", PROGRAM_WITHIN.as_secs()));
+        return Err(format!("{program} timed out after {} s", PROGRAM_WITHIN.as_secs()));
     };
     let output = output.map_err(|error| format!("{program}: {error}"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(said.lines().find(|line| !line.trim().is_empty()).unwrap_or("it failed").trim().to_owned())
+    Err(said.lines().find(|line| !line.trim().is_empty()).unwrap_or("the command failed without an error message").trim().to_owned())
 }
 
 fn disk(folder: &Path) -> Disk {
-    // The nearest folder that is there: the rest would be made in it.
+    // The data directory may not exist yet, so test its nearest existing ancestor.
     let there = folder.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
     let mut disk = Disk { folder: there.display().to_string(), ..Disk::default() };
     if let Ok(stat) = nix::sys::statvfs::statvfs(there) {
@@ -215,7 +221,7 @@ fn kind(of: FsType) -> &'static str {
     kinds.into_iter().find(|(magic, _)| *magic == of).map_or("", |(_, name)| name)
 }
 
-/// A file that goes when it is dropped.
+/// A file that is deleted on drop.
 struct Aside(PathBuf);
 
 impl Drop for Aside {
@@ -224,15 +230,15 @@ impl Drop for Aside {
     }
 }
 
-/// Times of synced writes at a file's end, as a log makes them; microseconds.
+/// Measures the latency of synced appends, like those of a write-ahead log, in microseconds.
 fn fsyncs(folder: &Path) -> io::Result<Vec<u64>> {
     let path = folder.join(format!(".fairlead-check-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-    let _aside = Aside(path);
-    let block = vec![0x5a; FSYNCS.1];
-    let mut times = Vec::with_capacity(FSYNCS.0);
+    let _cleanup = Aside(path);
+    let block = vec![0x5a; FSYNC_WRITE_BYTES];
+    let mut times = Vec::with_capacity(FSYNC_SAMPLES);
     let begun = Instant::now();
-    while times.len() < FSYNCS.0 && (begun.elapsed() < FSYNC_WITHIN || times.is_empty()) {
+    while times.len() < FSYNC_SAMPLES && (begun.elapsed() < FSYNC_WITHIN || times.is_empty()) {
         let at = Instant::now();
         file.write_all(&block)?;
         file.sync_data()?;
@@ -246,11 +252,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_host_is_looked_at_and_nothing_stays() {
+    fn collects_host_facts_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
         let roles = Roles { server: true, agent: true };
-        let host = look(roles, &dir.path().join("not/there/yet"), Err("nobody was asked".into()));
-        assert_eq!((host.disk.fsyncs_us.len(), host.disk.error.as_str()), (FSYNCS.0, ""));
+        let host = look(roles, &dir.path().join("not/there/yet"), Err("no server was queried".into()));
+        assert_eq!((host.disk.fsyncs_us.len(), host.disk.error.as_str()), (FSYNC_SAMPLES, ""));
         assert!(host.disk.bytes.1 >= host.disk.bytes.0 && host.disk.bytes.0 > 0, "{:?}", host.disk);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
         assert!(!host.release.is_empty() && host.processors > 0 && host.files.1 > 0, "{host:?}");
@@ -259,17 +265,17 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_has_is_not_free() {
+    fn bound_port_is_not_free() {
         let held = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let number = held.local_addr().unwrap().port();
         let seen = port(&("--listen-grpc", number, true));
-        assert_eq!((seen.port, seen.free), (format!("{number}/tcp"), Err("another process has it".into())));
+        assert_eq!((seen.port, seen.free), (format!("{number}/tcp"), Err("another process is using it".into())));
         drop(held);
         assert_eq!(port(&("--listen-grpc", number, true)).free, Ok(()));
     }
 
     #[test]
-    fn a_program_that_hangs_is_given_up() {
+    fn run_command_reports_spawn_and_exit_errors() {
         assert!(run("true", &[], "").is_ok());
         assert!(run("no-such-program-here", &[], "").unwrap_err().contains("no-such-program-here"));
         let failed = run("sh", &["-c", "echo; echo 'it is broken' >&2; exit 3"], "");

@@ -1,5 +1,8 @@
-//! What `check` looks at. Facts are collected (`look` at this host, `ask` the servers), then judged by pure functions:
-//! `host`, `overlaps`, `cluster`, `nodes`, `conditions`. Each finding with a hint names a section of CHECKS.md.
+//! The checks of `fairlead check`.
+//!
+//! Two modules collect facts, one from this host and one from the servers. Pure functions in [`host`], [`overlaps`],
+//! [`cluster`], [`nodes`] and [`conditions`] turn the facts into findings. Each finding with a hint names a section of
+//! CHECKS.md.
 
 pub mod ask;
 pub mod cluster;
@@ -15,7 +18,7 @@ use serde_json::{Value, json};
 /// Declares a constant for each section of CHECKS.md, and the list of all of them.
 macro_rules! topics {
     ($($name:ident = $anchor:literal,)*) => {
-        /// Sections of CHECKS.md, by their anchors.
+        /// The anchors of the sections in CHECKS.md.
         pub mod topic {
             $(pub const $name: &str = $anchor;)*
             pub const ALL: &[&str] = &[$($name),*];
@@ -61,33 +64,33 @@ topics! {
     SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
 }
 
-/// Findings about one thing.
+/// A group of findings on one subject.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Section {
-    /// What they are about.
+    /// The heading.
     pub name: String,
-    /// In the order of looking.
+    /// The findings, in the order of the checks.
     pub findings: Vec<Finding>,
 }
 
 impl Section {
-    /// Of a name.
+    /// Creates a section with the heading `name`.
     pub fn new(name: impl Into<String>, findings: Vec<Finding>) -> Self {
         Self { name: name.into(), findings }
     }
 
-    /// As JSON.
+    /// Returns the section as `-o json` prints it.
     pub fn to_json(&self) -> Value {
         json!({"name": self.name, "findings": self.findings.iter().map(Finding::to_json).collect::<Vec<_>>()})
     }
 }
 
-/// How many findings are of a level.
+/// Returns the number of findings at `level`.
 pub fn count(sections: &[Section], level: Level) -> usize {
     sections.iter().flat_map(|section| &section.findings).filter(|finding| finding.level == level).count()
 }
 
-/// All sections as text, and the verdict in the last line.
+/// Renders all sections as text, followed by a summary line.
 pub fn text(sections: &[Section]) -> String {
     let mut text = String::new();
     for section in sections {
@@ -113,7 +116,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn every_topic_is_a_section_of_the_document() {
+    fn topics_match_sections_in_checks_md() {
         let document = include_str!("../../../../docs/CHECKS.md");
         let anchor = |line: &str| line.strip_prefix("### ").map(|title| title.to_lowercase().replace(' ', "-"));
         let sections: BTreeSet<String> = document.lines().filter_map(anchor).collect();
@@ -122,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_are_counted_and_only_what_is_wrong_is_a_failure() {
+    fn summary_counts_warnings_and_reports_failures() {
         let of = |findings: Vec<Finding>| text(&[Section::new("disk", findings)]);
         assert_eq!(of(vec![Finding::fine("a")]), "disk\n  [ok]    a\nAll is well.\n");
         assert!(of(vec![Finding::note("a"), Finding::warn("b", "c")]).ends_with("All is well, with 1 warning.\n"));

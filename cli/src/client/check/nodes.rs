@@ -1,4 +1,4 @@
-//! Whether each node's data plane is as it should be, and if not, why and what to do. Pure.
+//! Evaluates each node's agent, data plane and workloads into findings. Pure.
 
 use crate::client::check::{Section, conditions, topic};
 use crate::client::duration::human;
@@ -6,34 +6,34 @@ use crate::client::findings::{Finding, any_wrong};
 use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
 
-/// Differences named of one node.
+/// Maximum number of differences or workload problems listed for one node.
 const NAMED: usize = 5;
 
-/// What was found of one node.
+/// The findings for one node.
 pub struct Checked {
     node: String,
     mode: String,
     findings: Vec<Finding>,
 }
 
-/// The verdict on every node, as `-o json` prints it.
+/// Evaluates every node against the cluster's current revision and returns the result as JSON.
 pub fn judged(status: &StatusResponse, kernels: &[NodeDataplane]) -> Value {
     let checked = judge(status, status.revision, kernels);
     let healthy = !checked.is_empty() && !any_wrong(checked.iter().flat_map(|one| &one.findings));
     json!({"ok": healthy, "nodes": to_json(&checked)})
 }
 
-/// Nodes as sections.
+/// Returns one section per node, or a failure if there are no nodes.
 pub fn sections(checked: &[Checked]) -> Vec<Section> {
     let section = |one: &Checked| Section::new(format!("node {}", one.node), one.findings.clone());
     if checked.is_empty() {
-        let none = Finding::wrong("no node has an agent", "fairlead agent --server HOST:7400 on each node");
+        let none = Finding::wrong("no node has an agent", "run `fairlead agent --server HOST:7400` on each node");
         return vec![Section::new("nodes", vec![none.see(topic::NODES)])];
     }
     checked.iter().map(section).collect()
 }
 
-/// Nodes as JSON.
+/// Returns the findings of each node as JSON.
 pub fn to_json(checked: &[Checked]) -> Vec<Value> {
     let node = |one: &Checked| {
         let findings = one.findings.iter().map(Finding::to_json).collect::<Vec<_>>();
@@ -42,7 +42,7 @@ pub fn to_json(checked: &[Checked]) -> Vec<Value> {
     checked.iter().map(node).collect()
 }
 
-/// Every node against a revision that it should serve.
+/// Evaluates every node, expecting it to have programmed `revision`.
 pub fn judge(status: &StatusResponse, revision: u64, kernels: &[NodeDataplane]) -> Vec<Checked> {
     let checked = |node: &NodeProgress| {
         let kernel = kernels.iter().find(|kernel| kernel.node == node.name);
@@ -56,59 +56,59 @@ fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) 
     let Some(kernel) = kernel else {
         let silent = human(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
         let text = if node.server.is_empty() {
-            "its agent is connected to no server".to_owned()
+            "the agent is not connected to any server".to_owned()
         } else {
-            format!("its agent is silent for {silent}")
+            format!("the agent has sent no heartbeat for {silent}")
         };
         let hint =
-            format!("look at the agent on {}: systemctl status fairlead-agent; its rules stay as they are", node.name);
+            format!("run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime", node.name);
         return vec![Finding::wrong(text, hint).see(topic::NODES)];
     };
     let mut findings = vec![Finding::fine(format!("connected to {}, mode {}", node.server, node.mode))];
     if node.mode == "dry-run" {
-        findings.push(Finding::note("mode dry-run: rules are made, and no kernel has them"));
+        findings.push(Finding::note("mode dry-run: rules are computed but not installed in the kernel"));
     }
     if !node.live {
-        let hint = "the agent says hello again by itself; look at its log if it doesn't";
-        findings.push(Finding::wrong("its lease is expired", hint).see(topic::NODES));
+        let hint = "the agent renews its lease automatically; if it does not, check the agent's log";
+        findings.push(Finding::wrong("the node's lease has expired", hint).see(topic::NODES));
     }
     if !node.error.is_empty() {
-        let text = format!("the kernel refuses the rules: {}", node.error);
+        let text = format!("the kernel rejected the rules: {}", node.error);
         findings.push(Finding::wrong(text, hint(&node.error)).see(topic::DATA_PLANE));
     } else if node.acknowledged < revision {
         let text =
-            format!("it serves revision {}, {} behind", node.acknowledged, revision.saturating_sub(node.acknowledged));
-        let hint = "its agent is slow or stuck; look at its log and the host's load";
+            format!("the node is at revision {}, {} behind the cluster", node.acknowledged, revision.saturating_sub(node.acknowledged));
+        let hint = "the agent is slow or stuck; check its log and the host's load";
         findings.push(Finding::wrong(text, hint).see(topic::NODES));
     } else {
-        findings.push(Finding::fine(format!("it serves revision {}", node.acknowledged)));
+        findings.push(Finding::fine(format!("the node has programmed revision {}", node.acknowledged)));
     }
     findings.push(drift(node, kernel));
     findings.extend(node.workloads.iter().map(|report| workloads(node, report)));
     let settings = kernel.answer.iter().filter_map(|answer| answer.diff.as_ref()).flat_map(|diff| &diff.settings);
     findings.extend(settings.map(|setting| {
-        let hint = "set it on the node, for good in /etc/sysctl.d; the agent sets it at its start only";
+        let hint = "set this sysctl on the node and persist it in /etc/sysctl.d; the agent sets it only at startup";
         Finding::wrong(setting.as_str(), hint).see(topic::DATA_PLANE)
     }));
     findings
 }
 
-/// What its agent found on its host, and what is wrong with it.
+/// Summarizes the workloads that the agent found on its host, or lists their problems.
 fn workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
     if report.problem_count == 0 {
-        let of = |(source, count): (&String, &u32)| format!("{count} of {source}");
+        let of = |(source, count): (&String, &u32)| format!("{count} from {source}");
         let found: Vec<String> = report.found.iter().map(of).collect();
         let found = if found.is_empty() { "none".to_owned() } else { found.join(", ") };
         let stopped = if report.stopped == 0 { String::new() } else { format!("; not running: {}", report.stopped) };
-        return Finding::fine(format!("workloads of the host: {found}{stopped}"));
+        return Finding::fine(format!("workloads: {found}{stopped}"));
     }
     let details = named(&report.problems, report.problem_count.into());
-    let hint = format!("what was right before stays until it is mended on {}", node.name);
-    let text = format!("workloads of the host: {} problems", report.problem_count);
+    let hint = format!("fix or remove the invalid definitions on {}; the last valid versions stay in service until then", node.name);
+    let text = format!("workloads: {} problem(s)", report.problem_count);
     Finding::wrong(text, hint).with(details).see(topic::WORKLOADS)
 }
 
-/// The first few of them, and how many more there are.
+/// Returns the first [`MAX_LISTED_DETAILS`] of `names`, followed by a line that counts the rest of `total`.
 fn named(names: &[String], count: u64) -> Vec<String> {
     let mut details: Vec<String> = names.iter().take(NAMED).cloned().collect();
     let more = count.saturating_sub(details.len() as u64);
@@ -118,41 +118,42 @@ fn named(names: &[String], count: u64) -> Vec<String> {
 
 fn drift(node: &NodeProgress, kernel: &NodeDataplane) -> Finding {
     let Some(answer) = &kernel.answer else {
-        let hint = "its kernel or its agent is busy; ask again";
-        return Finding::wrong("its agent did not answer in time", hint).see(topic::NODES);
+        let hint = "the agent or its kernel is busy; run the check again";
+        return Finding::wrong("the agent did not respond in time", hint).see(topic::NODES);
     };
     match &answer.diff {
-        Some(diff) if diff.count == 0 => Finding::fine("the kernel holds what it should"),
+        Some(diff) if diff.count == 0 => Finding::fine("the kernel rules match the desired state"),
         Some(diff) => {
             let hint = format!(
-                "the agent repairs it; if it comes back, somebody else writes: fairlead events --for node/{}",
+                "the agent repairs them automatically; to see whether it keeps happening, run `fairlead \
+                     events --for node/{}`",
                 node.name
             );
-            Finding::wrong(format!("somebody else changed the kernel's rules: {} differences", diff.count), hint)
+            Finding::wrong(format!("another program changed the kernel rules: {} difference(s)", diff.count), hint)
                 .with(named(&diff.names, diff.count))
                 .see(topic::DRIFT)
         }
         None if !answer.error.is_empty() && answer.error != node.error => {
-            let text = format!("the kernel can't be compared: {}", answer.error);
+            let text = format!("failed to compare the kernel rules with the desired state: {}", answer.error);
             Finding::wrong(text, hint(&answer.error)).see(topic::DATA_PLANE)
         }
-        None if !answer.error.is_empty() => Finding::note("the kernel could not be compared"),
-        None => Finding::unexamined("its agent is older and can't compare the kernel's rules", "upgrade its agent")
+        None if !answer.error.is_empty() => Finding::note("the kernel rules could not be compared with the desired state"),
+        None => Finding::unexamined("the agent is too old to compare the kernel rules with the desired state", "upgrade the node's agent")
             .see(topic::DRIFT),
     }
 }
 
-/// What to do about an error of the kernel.
+/// Returns the hint for a data plane error, chosen by the text of the error.
 fn hint(error: &str) -> &'static str {
     let has = |parts: &[&str]| parts.iter().any(|part| error.to_ascii_lowercase().contains(part));
     if has(&["is not installed"]) {
-        "install what it names on the node"
+        "install the missing program on the node"
     } else if has(&["not permitted", "permission denied", "need to be root"]) {
         "the agent needs root, or CAP_NET_ADMIN and CAP_NET_RAW in the host's network namespace"
     } else if has(&["no space left", "cannot allocate memory", "no buffer space"]) {
-        "a set is full or the kernel is out of memory: free some, or ask for fewer services a node"
+        "a set is full or the kernel is out of memory; free memory or reduce the number of Services"
     } else if has(&["xtables lock", "resource temporarily unavailable", "device or resource busy"]) {
-        "another program holds the packet filter; the agent tries again"
+        "another program is holding the packet filter lock; the agent retries automatically"
     } else if has(&[
         "not supported",
         "no such file or directory",
@@ -160,9 +161,9 @@ fn hint(error: &str) -> &'static str {
         "protocol not available",
         "no chain/target/match",
     ]) {
-        "the kernel lacks a module or feature: modprobe it, or choose another --mode"
+        "the kernel lacks a module or feature; load it with modprobe, or choose another --mode"
     } else {
-        "the agent tries again; its log has the whole story: journalctl -u fairlead-agent"
+        "the agent retries automatically; for details, run `journalctl -u fairlead-agent` on the node"
     }
 }
 
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn each_failure_has_its_reason_and_a_hint() {
+    fn each_node_failure_has_message_and_hint() {
         let silent = NodeDataplane { node: "n1".into(), answer: None };
         let fine = kernel(0, "");
         let mut unset = kernel(0, "");
@@ -200,44 +201,44 @@ mod tests {
         diff.settings = vec!["net.ipv4.vs.conntrack = 0, not 1".into()];
         for (node, kernel, says, hint) in [
             (node(|_| {}), Some(fine.clone()), "", ""),
-            (node(|node| node.server.clear()), None, "its agent is connected to no server", "systemctl status"),
-            (node(|_| {}), None, "its agent is silent", "systemctl status"),
-            (node(|node| node.live = false), Some(fine.clone()), "its lease is expired", "hello"),
+            (node(|node| node.server.clear()), None, "the agent is not connected to any server", "systemctl status"),
+            (node(|_| {}), None, "the agent has sent no heartbeat", "systemctl status"),
+            (node(|node| node.live = false), Some(fine.clone()), "lease has expired", "renews its lease"),
             (
                 node(|node| node.acknowledged = 55),
                 Some(fine.clone()),
-                "it serves revision 55, 5 behind",
+                "the node is at revision 55, 5 behind",
                 "slow or stuck",
             ),
             (
                 node(|_| {}),
                 Some(kernel(7, "")),
-                "somebody else changed the kernel's rules: 7 differences",
+                "another program changed the kernel rules: 7 difference(s)",
                 "fairlead events --for node/n1",
             ),
             (node(|_| {}), Some(unset), "net.ipv4.vs.conntrack = 0, not 1", "/etc/sysctl.d"),
-            (node(|_| {}), Some(silent), "did not answer in time", "ask again"),
-            (node(|_| {}), Some(kernel(0, "netlink: Operation not permitted")), "can't be compared", "CAP_NET_ADMIN"),
+            (node(|_| {}), Some(silent), "did not respond in time", "run the check again"),
+            (node(|_| {}), Some(kernel(0, "netlink: Operation not permitted")), "failed to compare", "CAP_NET_ADMIN"),
             (
                 node(|node| node.error = "nft is not installed: …".into()),
                 Some(fine.clone()),
-                "the kernel refuses the rules",
+                "the kernel rejected the rules",
                 "install",
             ),
             (
                 node(|node| node.error = "netlink, frontends: No space left on device".into()),
                 Some(fine.clone()),
-                "refuses",
+                "rejected",
                 "a set is full",
             ),
             (
                 node(|node| node.error = "Another app is currently holding the xtables lock".into()),
                 Some(fine.clone()),
-                "refuses",
+                "rejected",
                 "another program",
             ),
-            (node(|node| node.error = "Operation not supported".into()), Some(fine.clone()), "refuses", "modprobe"),
-            (node(|node| node.error = "odd".into()), Some(fine.clone()), "refuses", "journalctl"),
+            (node(|node| node.error = "Operation not supported".into()), Some(fine.clone()), "rejected", "modprobe"),
+            (node(|node| node.error = "odd".into()), Some(fine.clone()), "rejected", "journalctl"),
         ] {
             let found = findings(&node, 60, kernel.as_ref());
             let wrong: Vec<_> = found.iter().filter(|one| one.level == crate::client::findings::Level::Wrong).collect();
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_workloads_are_named() {
+    fn lists_workload_problems() {
         let report = |count: u32| WorkloadReport {
             found: [("file".to_owned(), 2), ("systemd".to_owned(), 1)].into(),
             problems: (0..count).map(|n| format!("file {n}.yaml: wrong")).collect(),
@@ -256,14 +257,14 @@ mod tests {
             stopped: 1,
         };
         let fine = workloads(&node(|_| {}), &report(0));
-        assert_eq!(fine.text, "workloads of the host: 2 of file, 1 of systemd; not running: 1");
+        assert_eq!(fine.text, "workloads: 2 from file, 1 from systemd; not running: 1");
         let wrong = workloads(&node(|_| {}), &report(7));
-        assert!(wrong.text.contains("7 problems") && wrong.hint.contains("n1"), "{wrong:?}");
+        assert!(wrong.text.contains("7 problem(s)") && wrong.hint.contains("n1"), "{wrong:?}");
         assert_eq!((wrong.details[0].as_str(), wrong.details[NAMED].as_str()), ("file 0.yaml: wrong", "and 2 more"));
     }
 
     #[test]
-    fn a_cluster_without_nodes_is_not_healthy_and_differences_are_named() {
+    fn reports_empty_cluster_and_truncates_drift_details() {
         assert!(judge(&StatusResponse::default(), 1, &[]).is_empty());
         assert!(crate::client::check::text(&sections(&[])).contains("no node has an agent"));
         let found = drift(&node(|_| {}), &kernel(7, ""));

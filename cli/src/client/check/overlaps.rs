@@ -17,7 +17,7 @@ pub fn judge(ranges: Cidrs, origin: &str, overlaps: &Result<Vec<HostNetwork>, St
         Ok(overlaps) => overlaps.iter().map(|overlap| warning(overlap, ranges, &range)).collect(),
         Err(error) => {
             let text = format!("this host's networks were not compared with {range}: {error}");
-            vec![Finding::unexamined(text, "compare it with the output of: ip address; ip route")]
+            vec![Finding::unexamined(text, "compare the range with the output of `ip address` and `ip route`")]
         }
     };
     Section::new("Service range", findings.into_iter().map(|one| one.see(topic::SERVICE_RANGE)).collect())
@@ -40,7 +40,7 @@ mod tests {
     use crate::client::findings::Level;
 
     #[test]
-    fn each_overlap_is_a_warning_with_its_effect_and_the_remedy() {
+    fn each_overlap_warns_with_effect_and_hint() {
         let found = |overlaps| judge("10.96.0.0/12".parse().unwrap(), "the default", &overlaps).findings;
         let lan = |cidr: &str| HostNetwork { cidr: cidr.into(), description: "eth0".into(), resolver: false };
         let both = found(Ok(vec![lan("10.100.0.0/24"), lan("10.0.0.0/8")]));

@@ -1,24 +1,24 @@
-//! From a template's parts and a value to text.
+//! Evaluates a parsed JSONPath template on a value.
 //!
-//! What is missing gives no result; what makes no sense (an index out of bounds, a filter on a text) is an error. Every
-//! result costs one of a bounded number.
+//! A missing field yields no result. An invalid operation, such as an index out of bounds or a filter on a string, is
+//! an error. Intermediate results and output are charged to a fixed budget, which bounds the cost of any template.
 
 use super::{Op, Part, Slice, Step, as_text};
 use serde_json::Value;
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Results that one template may have on its way.
+/// The budget for evaluating one template. Each intermediate result and each 64 bytes of output cost one unit.
 const MOST: usize = 2_000_000;
 
 type Results<'v> = Vec<Cow<'v, Value>>;
 
-/// Appends the parts, filled from a value.
+/// Renders `parts` for `value` and appends the output to `text`.
 pub fn render(parts: &[Part], value: &Value, text: &mut String) -> Result<(), String> {
     Walk { left: MOST }.parts(parts, value, text)
 }
 
-/// The results of a path.
+/// Returns the values that the path `steps` selects from `value`.
 pub fn walk<'v>(steps: &[Step], value: &'v Value) -> Result<Results<'v>, String> {
     Walk { left: MOST }.steps(steps, vec![Cow::Borrowed(value)])
 }
@@ -55,6 +55,7 @@ impl Walk {
         Ok(())
     }
 
+    /// Deducts `cost` from the budget, and fails if the budget is exhausted.
     fn spend(&mut self, results: usize) -> Result<(), String> {
         self.left = self.left.checked_sub(results).ok_or("the template has too many results")?;
         Ok(())
@@ -107,7 +108,7 @@ impl Walk {
         }
     }
 
-    /// A value and everything in it that holds something.
+    /// Collects `value` and its descendants for `..`, keeping only non-empty arrays, objects and strings.
     fn descend<'v>(&mut self, value: &'v Value, found: &mut Results<'v>) -> Result<(), String> {
         let holds = match value {
             Value::Array(list) => !list.is_empty(),
@@ -157,7 +158,7 @@ impl Walk {
     }
 }
 
-/// The value itself; `None` for a literal, which holds nothing.
+/// Returns the value if it is part of the input, or `None` for a template literal, which has no children.
 fn borrowed<'v>(value: &Cow<'v, Value>) -> Option<&'v Value> {
     match value {
         Cow::Borrowed(value) => Some(value),

@@ -1,7 +1,9 @@
-//! Kubernetes' JSONPath templates, as `-o jsonpath`, `--sort-by`, `wait --for=jsonpath` and custom columns take them.
+//! Kubernetes JSONPath templates, as used by `-o jsonpath`, `--sort-by`, `wait --for=jsonpath` and custom columns.
 //!
-//! Not RFC 9535: text around `{…}`, `range` and `end`, `@` and `$` both the current value, several paths in one action.
-//! Pure; no panic on any template or value; what a template costs is bounded.
+//! This dialect differs from RFC 9535: it allows literal text around `{…}`, has `range` and `end`, treats both `@` and
+//! `$` as the current value, and allows several paths in one action.
+//!
+//! Evaluation is pure, has a bounded cost, and does not panic on any template or value.
 
 mod eval;
 mod parse;
@@ -15,18 +17,18 @@ pub struct Template {
     parts: Vec<Part>,
 }
 
-/// A piece of a template.
+/// A segment of a template.
 #[derive(Debug, PartialEq)]
 enum Part {
-    /// Printed as it is.
+    /// Literal text, printed verbatim.
     Text(String),
-    /// A path; its results are printed, separated by spaces.
+    /// A path whose results are printed, separated by spaces.
     Path(Vec<Step>),
-    /// The parts, once for each result of the path.
+    /// A `{range}` block: a path, and the parts to render for each of its results.
     Range(Vec<Step>, Vec<Part>),
 }
 
-/// A step of a path: from some values to others.
+/// One step of a path, which maps a list of values to a new list.
 #[derive(Clone, Debug, PartialEq)]
 enum Step {
     /// `.name`
@@ -41,21 +43,21 @@ enum Step {
     Union(Vec<Vec<Step>>),
     /// `[?(path)]`, `[?(left op right)]`
     Filter(Vec<Step>, Option<(Op, Vec<Step>)>),
-    /// A quoted text, a number or a truth value.
+    /// A quoted string, a number or a boolean.
     Literal(Value),
 }
 
-/// A slice; absent = from the start, to the end, every one.
+/// An array slice. Omitted fields default to the start, the end and a step of 1.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Slice {
     from: Option<i64>,
     to: Option<i64>,
     step: Option<i64>,
-    /// `[index]`: the end follows from the start.
+    /// True for `[index]`, which selects only the element at `from`.
     single: bool,
 }
 
-/// A comparison.
+/// A comparison operator in a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Op {
     Less,
@@ -70,16 +72,17 @@ impl Template {
     /// Parses a template.
     ///
     /// # Errors
-    /// kubectl's sentence.
+    /// Returns kubectl's message for a syntax error.
     pub fn parse(text: &str) -> Result<Self, String> {
         let parts = parse::template(text).map_err(|problem| format!("error parsing jsonpath {text}, {problem}"))?;
         Ok(Self { source: text.to_owned(), parts })
     }
 
-    /// Parses one path, with or without braces and leading dot (`--sort-by`, custom columns, `--for=jsonpath`).
+    /// Parses a single path whose braces and leading dot are optional, as in `--sort-by`, custom columns and
+    /// `--for=jsonpath`.
     ///
     /// # Errors
-    /// kubectl's sentence.
+    /// Returns kubectl's message for a syntax error.
     pub fn parse_relaxed(text: &str) -> Result<Self, String> {
         let bare = text.trim();
         let inner = bare.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')).unwrap_or(bare);
@@ -92,20 +95,21 @@ impl Template {
         Self::parse(&format!("{{{dot}{inner}}}"))
     }
 
-    /// Fills the template from a value; what is missing prints as nothing.
+    /// Renders the template for `value`. Missing fields produce no output.
     ///
     /// # Errors
-    /// kubectl's sentence: an index out of bounds, a filter on something else than a list …
+    /// Returns kubectl's message for an evaluation error, such as an index out of bounds or a filter on a value that is
+    /// not a list.
     pub fn render(&self, value: &Value) -> Result<String, String> {
         let mut text = String::new();
         eval::render(&self.parts, value, &mut text).map_err(|problem| self.failed(&problem))?;
         Ok(text)
     }
 
-    /// The results of the template's only path.
+    /// Returns the values that the template's top-level paths select from `value`.
     ///
     /// # Errors
-    /// As [`Template::render`].
+    /// Fails in the same cases as [`Template::render`].
     pub fn find(&self, value: &Value) -> Result<Vec<Value>, String> {
         let mut found = Vec::new();
         for part in &self.parts {
@@ -122,7 +126,7 @@ impl Template {
     }
 }
 
-/// One result as text: strings bare, the rest as compact JSON with sorted keys.
+/// Formats one result: a string without quotes, null as nothing, and any other value as compact JSON with sorted keys.
 pub fn as_text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_printed_is_bounded_too() {
+    fn output_size_is_limited() {
         let many: Value = (0..40_000).collect();
         let text = "x".repeat(4096);
         fails(&format!("{{range [*]}}{text}"), &many, "too many results");
@@ -163,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_those_of_kubectl() {
+    fn results_match_kubectl() {
         let web = service();
         for (template, expect) in [
             ("plain", "plain"),
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_said_as_kubectl_says_them() {
+    fn errors_match_kubectl() {
         let web = service();
         for (template, says) in [
             ("{.foo", "error parsing jsonpath {.foo, unclosed action"),
@@ -262,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn relaxed_paths() {
+    fn relaxed_paths_allow_omitted_braces_and_dot() {
         let web = service();
         for text in [".metadata.name", "metadata.name", "{.metadata.name}", "{metadata.name}"] {
             assert_eq!(Template::parse_relaxed(text).unwrap().find(&web).unwrap(), [json!("web")], "{text}");
@@ -273,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn no_template_panics_or_takes_forever() {
+    fn arbitrary_templates_terminate_without_panic() {
         let web = service();
         let alphabet = [
             "{", "}", "[", "]", ".", "..", "*", "?(", ")", "@", "$", "range ", "end", "ports", "'", "\"", "\\", ",",

@@ -1,12 +1,12 @@
-//! From a template's text to its parts, by the grammar of Kubernetes' own parser, quirks included.
+//! Parses JSONPath templates with the grammar of the Kubernetes parser, including its quirks.
 
 use super::{Op, Part, Slice, Step};
 use serde_json::Value;
 
-/// Filters in filters, and ranges in ranges.
+/// Maximum nesting depth of filters and of ranges.
 const DEEPEST: usize = 32;
 
-/// What stands in an action.
+/// An element of an action, which is the text between `{` and `}`.
 enum Word {
     Step(Step),
     Range,
@@ -16,7 +16,7 @@ enum Word {
 /// Parses a whole template.
 pub fn template(text: &str) -> Result<Vec<Part>, String> {
     let mut cursor = Cursor { chars: text.chars().collect(), at: 0 };
-    // The innermost open range is last; the template itself is first.
+    // A stack of the open ranges, innermost last. The first entry is the template itself.
     let mut open: Vec<(Vec<Step>, Vec<Part>)> = vec![(Vec::new(), Vec::new())];
     while !cursor.is_done() {
         let plain = cursor.take_until(|c| c == '{');
@@ -36,12 +36,12 @@ pub fn template(text: &str) -> Result<Vec<Part>, String> {
         if !begins {
             put(&mut open, Part::Path(steps));
         } else if open.len() > DEEPEST {
-            return Err("ranges nest too deep".to_owned());
+            return Err("ranges are nested too deeply".to_owned());
         } else {
             open.push((steps, Vec::new()));
         }
     }
-    // A range that nobody ended goes on to the end of the template.
+    // A range without `{end}` extends to the end of the template.
     while open.len() > 1 {
         close(&mut open)?;
     }
@@ -69,16 +69,16 @@ fn steps(words: Vec<Word>) -> Vec<Step> {
     words.into_iter().filter_map(step).collect()
 }
 
-/// The steps of a path that stands inside another one.
+/// Parses a path that is nested in a filter or in brackets.
 fn path(text: &str, depth: usize) -> Result<Vec<Step>, String> {
     if depth > DEEPEST {
-        return Err("filters nest too deep".to_owned());
+        return Err("filters are nested too deeply".to_owned());
     }
     let mut cursor = Cursor { chars: text.chars().chain(['}']).collect(), at: 0 };
     action(&mut cursor, depth).map(steps)
 }
 
-/// What stands between braces; the left one is behind us.
+/// Parses an action up to and including `}`. The opening brace has already been consumed.
 fn action(cursor: &mut Cursor, depth: usize) -> Result<Vec<Word>, String> {
     let mut words = Vec::new();
     loop {
@@ -120,7 +120,7 @@ fn is_word(c: char) -> bool {
     c == '_' || c.is_alphanumeric()
 }
 
-/// True for what may follow a name.
+/// Returns true if `c` ends a field name or an identifier.
 fn is_terminator(c: char) -> bool {
     matches!(c, ' ' | '\t' | '\r' | '\n' | '.' | ',' | '[' | ']' | '$' | '@' | '{' | '}')
 }
@@ -226,7 +226,7 @@ fn filter(cursor: &mut Cursor, depth: usize) -> Result<Step, String> {
     Ok(Step::Filter(path(left, depth + 1)?, Some((operator, path(right, depth + 1)?))))
 }
 
-/// A quoted text with Go's escapes; the opening quote is behind us.
+/// Parses a quoted string with Go's escape sequences. The opening quote has already been consumed.
 fn quoted(cursor: &mut Cursor, quote: char) -> Result<String, String> {
     let mut text = String::new();
     loop {
@@ -262,7 +262,7 @@ fn hex(cursor: &mut Cursor, digits: usize) -> Result<char, String> {
     code.and_then(char::from_u32).ok_or_else(|| "unquote string error invalid syntax".to_owned())
 }
 
-/// A place in a text.
+/// A read position in the template text.
 struct Cursor {
     chars: Vec<char>,
     at: usize,
@@ -283,7 +283,7 @@ impl Cursor {
         Some(c)
     }
 
-    /// Passes a text if it is next.
+    /// Consumes `text` if the input continues with it, and returns whether it did.
     fn eat(&mut self, text: &str) -> bool {
         let is_next = text.chars().enumerate().all(|(index, c)| self.chars.get(self.at + index) == Some(&c));
         if is_next {
@@ -292,7 +292,7 @@ impl Cursor {
         is_next
     }
 
-    /// What comes before the first character that ends it, which stays.
+    /// Consumes and returns the characters before the first one that matches `is_delimiter`.
     fn take_until(&mut self, ends: impl Fn(char) -> bool) -> String {
         let rest = &self.chars[self.at.min(self.chars.len())..];
         let text: String = rest.iter().take_while(|&&c| !ends(c)).collect();

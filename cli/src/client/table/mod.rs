@@ -1,28 +1,32 @@
-//! Tables as kubectl prints them: cells aligned by tabs of three spaces and at least six columns, widths remembered from
-//! one batch of rows to the next, nothing after the last cell.
+//! Column alignment that matches kubectl's tables and `describe` output.
+//!
+//! Table columns are at least six characters wide, including three spaces of padding. The last cell of a row is not
+//! padded.
 
 pub mod rows;
 
-/// Least width of a column with its padding, and the padding.
-const COLUMN: (usize, usize) = (6, 3);
+/// Minimum width of a column, including its padding.
+const MIN_COLUMN_WIDTH: usize = 6;
+/// Spaces after the widest cell of a column.
+const COLUMN_PADDING: usize = 3;
 
-/// Text in aligned columns; later rows keep the widths that earlier ones needed.
+/// Aligns rows into columns. Widths carry over between calls, so later batches of rows line up with earlier ones.
 #[derive(Debug, Default)]
 pub struct Aligner {
     widths: Vec<usize>,
 }
 
 impl Aligner {
-    /// The rows as lines. Every row has as many cells as the first.
+    /// Renders `rows` as aligned lines. All rows must have the same number of cells.
     pub fn render(&mut self, rows: &[Vec<String>]) -> String {
         let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
         for row in &rows {
             let aligned = row.len().saturating_sub(1);
             if self.widths.len() < aligned {
-                self.widths.resize(aligned, COLUMN.0);
+                self.widths.resize(aligned, MIN_COLUMN_WIDTH);
             }
             for (width, cell) in self.widths.iter_mut().zip(&row[..aligned]) {
-                *width = (*width).max(cell.chars().count() + COLUMN.1);
+                *width = (*width).max(cell.chars().count() + COLUMN_PADDING);
             }
         }
         let mut text = String::new();
@@ -30,7 +34,7 @@ impl Aligner {
             for (index, cell) in row.iter().enumerate() {
                 text.push_str(cell);
                 if index + 1 < row.len() {
-                    let width = self.widths.get(index).copied().unwrap_or(COLUMN.0);
+                    let width = self.widths.get(index).copied().unwrap_or(MIN_COLUMN_WIDTH);
                     text.extend(std::iter::repeat_n(' ', width.saturating_sub(cell.chars().count())));
                 }
             }
@@ -40,7 +44,7 @@ impl Aligner {
     }
 }
 
-/// A cell on one line, and nothing that a terminal would obey.
+/// Truncates a cell at its first line break and replaces control characters, so that it cannot affect the terminal.
 fn printable(cell: &str) -> String {
     let (line, cut) = match cell.find(['\n', '\r', '\u{c}']) {
         Some(end) => (&cell[..end], "..."),
@@ -51,25 +55,24 @@ fn printable(cell: &str) -> String {
     text
 }
 
-/// Label and text pairs and free lines, aligned as `kubectl describe` does: every block of neighbouring lines with tabs
-/// has its own widths.
+/// Builds output in the style of `kubectl describe`. Each block of adjacent lines with tabs is aligned separately.
 #[derive(Debug, Default)]
 pub struct Description {
     lines: Vec<Vec<String>>,
 }
 
 impl Description {
-    /// Adds a line; cells are separated by tabs, and leading spaces are part of the first cell.
+    /// Adds a line whose cells are separated by tabs. Leading spaces are part of the first cell.
     pub fn line(&mut self, text: impl AsRef<str>) {
         self.lines.push(text.as_ref().split('\t').map(printable).collect());
     }
 
-    /// `label: text`.
+    /// Adds a `label: text` line.
     pub fn field(&mut self, label: &str, text: impl AsRef<str>) {
         self.line(format!("{label}:\t{}", text.as_ref()));
     }
 
-    /// A map, one pair a line; `<none>` if it is empty.
+    /// Adds a map with one `key=value` pair per line, or `<none>` if it is empty.
     pub fn pairs(&mut self, label: &str, pairs: &[(&str, &str)]) {
         if pairs.is_empty() {
             self.field(label, "<none>");
@@ -80,8 +83,9 @@ impl Description {
         }
     }
 
-    /// The text, with its final newline. A column is as wide as the widest of its cells in neighbouring lines that go
-    /// on after it, plus two.
+    /// Renders the lines, with a trailing newline.
+    ///
+    /// A column is two spaces wider than its widest cell within a block of adjacent lines that all have a further cell.
     pub fn render(&self) -> String {
         let mut padded = self.lines.clone();
         let columns = self.lines.iter().map(Vec::len).max().unwrap_or(0);
@@ -114,25 +118,25 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_as_wide_as_their_widest_cell_and_three_more() {
+    fn pads_columns_to_widest_cell_plus_three() {
         let mut aligner = Aligner::default();
         let text =
             aligner.render(&[row(&["A", "B", "C"]), row(&["web", "80,53", "<none>"]), row(&["plain", "80", "<none>"])]);
         assert_eq!(text, "A       B       C\nweb     80,53   <none>\nplain   80      <none>\n");
         assert_eq!(aligner.render(&[row(&["x", "1", "y"])]), "x       1       y\n", "later rows keep the widths");
-        assert_eq!(Aligner::default().render(&[row(&["a", "b"])]), "a     b\n", "at least six");
+        assert_eq!(Aligner::default().render(&[row(&["a", "b"])]), "a     b\n", "the minimum width is six");
         assert_eq!(Aligner::default().render(&[row(&["endpoints", ""])]), "endpoints   \n");
         assert_eq!(Aligner::default().render(&[row(&["é", "b"])]), "é     b\n", "characters, not bytes");
     }
 
     #[test]
-    fn a_cell_is_one_line_that_no_terminal_obeys() {
+    fn sanitizes_line_breaks_and_control_characters() {
         assert_eq!(printable("a\nb"), "a...");
         assert_eq!(printable("\u{1b}[31mred\u{7}"), "^[[31mred ");
     }
 
     #[test]
-    fn a_description_aligns_its_blocks() {
+    fn description_aligns_each_block_separately() {
         let mut text = Description::default();
         text.field("Name", "web");
         text.pairs("Labels", &[("a", "b"), ("c", "d")]);

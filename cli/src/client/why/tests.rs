@@ -1,4 +1,5 @@
-//! Each diagnosis as a row: what is broken, what is found first, and the one next command.
+//! Tests for the Service diagnosis. Most cases are table rows: a fault, the first failure reported and the next
+//! command.
 
 #![allow(clippy::too_many_lines, reason = "one table")]
 
@@ -41,7 +42,7 @@ fn endpoint(address: &str, ready: bool) -> Endpoint {
     }
 }
 
-/// One that a hand-written slice gives, at a port of this name.
+/// Returns an endpoint from a manually managed EndpointSlice, with a port called `name`.
 fn of_slice(name: &str) -> Endpoint {
     let mut it = Endpoint { slice: "old-host".into(), pod_name: String::new(), ..endpoint("192.0.2.7", true) };
     it.ports[0].name = name.into();
@@ -57,7 +58,7 @@ fn plain() -> Value {
         "ports": [{"port": 80, "protocol": "TCP", "targetPort": 8080}]})
 }
 
-/// A service that works.
+/// Returns the facts of a healthy Service.
 fn works() -> Facts {
     Facts {
         namespace: "default".into(),
@@ -71,7 +72,7 @@ fn works() -> Facts {
     }
 }
 
-/// What is wrong first, or "" if nothing is; its details; the next command.
+/// Returns the text and details of the first failure (empty if there is none), and the next command.
 fn first(facts: &Facts) -> (String, String, String) {
     let why = why(facts);
     let wrong = why.findings.iter().find(|finding| finding.level == Level::Wrong);
@@ -99,7 +100,7 @@ fn with_spec(changed: Value) -> Facts {
 }
 
 #[test]
-fn every_diagnosis() {
+fn reports_first_failure_and_next_command() {
     let named = || with_spec(json!({"ports": [{"port": 80, "protocol": "TCP", "targetPort": "http"}]}));
     let dual = || {
         with_spec(
@@ -114,29 +115,29 @@ fn every_diagnosis() {
                 facts.service = None;
                 facts.others = vec!["team/web".into(), "default/webb".into(), "default/db".into()];
             }),
-            "there is no service web in namespace default",
-            "there is team/web, default/webb",
+            "Service web not found in namespace default",
+            "similar Services: team/web, default/webb",
             "fairlead why web -n team",
         ),
         (
             with(|facts| facts.service = None),
-            "there is no service web in namespace default",
+            "Service web not found in namespace default",
             "",
             "fairlead get services -n default",
         ),
         (
             with(|facts| facts.pods = vec![pod("a", "webb", is_ready()), pod("b", "db", is_ready())]),
-            "its selector app=web matches none of 2 pods in namespace default",
-            "closest: pod a has app=webb instead of app=web",
+            "selector app=web matches none of the 2 pod(s) in namespace default",
+            "closest match: pod a has app=webb instead of app=web",
             "fairlead get pods -n default --show-labels",
         ),
-        (with(|facts| facts.pods.clear()), "matches none of 0 pods", "", "fairlead get pods -A -l app=web"),
+        (with(|facts| facts.pods.clear()), "matches none of the 0 pod(s)", "", "fairlead get pods -A -l app=web"),
         (
             with(|facts| {
                 facts.pods = vec![pod("a", "web", refused())];
                 unready(facts);
             }),
-            "its selector app=web matches 1 pods, and none of them is ready",
+            "selector app=web matches 1 pod(s), but none is ready",
             "pod a: ReadinessProbeFailed: GET http://10.244.0.1:8080/: connection refused",
             "fairlead describe pod a -n default",
         ),
@@ -145,8 +146,8 @@ fn every_diagnosis() {
                 let endpoint = &mut facts.endpoints.as_mut().unwrap().endpoints[0];
                 (endpoint.ready, endpoint.lost) = (false, true);
             }),
-            "none of them is ready",
-            "pod a: its node is silent",
+            "none is ready",
+            "pod a: its node has stopped sending heartbeats",
             "fairlead describe node n1",
         ),
         (
@@ -154,25 +155,26 @@ fn every_diagnosis() {
                 let endpoint = &mut facts.endpoints.as_mut().unwrap().endpoints[0];
                 (endpoint.ready, endpoint.terminating) = (false, true);
             }),
-            "none of them is ready",
+            "none is ready",
             "pod a: its node is drained",
             "fairlead describe node n1",
         ),
         (
             with(|facts| facts.endpoints.as_mut().unwrap().endpoints[0].weight = Some(0)),
-            "all its ready endpoints have weight 0",
+            "all ready endpoints have weight 0",
             "",
             "fairlead annotate pods -n default -l app=web fairlead.io/weight-",
         ),
         (
             named(),
-            "port 80 goes to the port named \"http\" (TCP), which 1 of 1 selected pods don't have; they have web (TCP)",
+            "Service port 80 targets the named port \"http\" (TCP), which is missing from 1 of 1 selected \
+                 pods; their named ports: web (TCP)",
             "",
             "fairlead describe pod a -n default",
         ),
         (
             dual(),
-            "none of its ready endpoints has an IPv6 address, so fd00:96::a refuses",
+            "no ready endpoint has an IPv6 address, so connections to fd00:96::a are refused",
             "",
             "fairlead get endpoints web -n default -o yaml",
         ),
@@ -183,7 +185,7 @@ fn every_diagnosis() {
                 facts.endpoints = None;
                 facts
             },
-            "it has no selector, and nobody wrote endpoints for it",
+            "the Service has no selector, and no endpoints have been created for it",
             "",
             "fairlead describe service web -n default",
         ),
@@ -193,7 +195,7 @@ fn every_diagnosis() {
                 facts.endpoints.as_mut().unwrap().endpoints = vec![of_slice("pg")];
                 facts
             },
-            "its port 80 is served by endpoint ports of the same name, \"\" (TCP); its endpoints have \"pg\" (TCP)",
+            "Service port 80 needs an endpoint port named \"\" (TCP); the endpoints' ports: \"pg\" (TCP)",
             "",
             "fairlead get endpointslices -n default -o yaml",
         ),
@@ -208,8 +210,8 @@ fn every_diagnosis() {
         ),
         (
             with(|facts| facts.nodes[1].acknowledged = 40),
-            "1 of 2 nodes don't serve it as they should",
-            "node n2 serves revision 40; the service last changed at 50",
+            "1 of 2 nodes may not be serving the Service correctly",
+            "node n2 is at revision 40, but the Service last changed at revision 50",
             "fairlead check",
         ),
         (
@@ -221,7 +223,7 @@ fn every_diagnosis() {
         (
             with(|facts| facts.nodes[0].live = false),
             "1 of 2 nodes",
-            "node n1 is silent: it may run with the rules of revision 60",
+            "node n1 has stopped sending heartbeats and may still be using the rules of revision 60",
             "fairlead check",
         ),
         (
@@ -229,7 +231,7 @@ fn every_diagnosis() {
                 facts.drift.insert("n1".into(), 3);
             }),
             "1 of 2 nodes",
-            "node n1: somebody else changed the kernel's rules, 3 differences",
+            "node n1: another program changed the kernel rules (3 difference(s))",
             "fairlead check",
         ),
         (with(|facts| facts.nodes.clear()), "no node has an agent", "", "fairlead check"),
@@ -243,30 +245,30 @@ fn every_diagnosis() {
 }
 
 #[test]
-fn what_is_worth_knowing_is_no_failure() {
+fn notes_are_not_failures() {
     let texts =
         |facts: &Facts| why(facts).findings.into_iter().map(|finding| finding.text).collect::<Vec<_>>().join("\n");
     let local =
         with_spec(json!({"type": "NodePort", "internalTrafficPolicy": "Local", "externalTrafficPolicy": "Local"}));
     let said = texts(&local);
-    assert!(said.contains("its ClusterIP is silent on nodes without an endpoint (n2)"), "{said}");
-    assert!(said.contains("from outside it is silent on nodes without an endpoint (n2)"), "{said}");
+    assert!(said.contains("ClusterIP traffic is dropped on nodes without a ready endpoint (n2)"), "{said}");
+    assert!(said.contains("external traffic is dropped on nodes without a ready endpoint (n2)"), "{said}");
     assert_eq!(first(&local).0, "");
     let said = texts(&works());
-    assert!(said.contains("DNS: web.default.svc.cluster.test is 10.96.0.10"), "{said}");
+    assert!(said.contains("DNS: web.default.svc.cluster.test resolves to 10.96.0.10"), "{said}");
     let half = with(|facts| facts.pods.push(pod("b", "web", refused())));
     assert!(texts(&half).contains("1 of 2 selected pods are ready"), "{}", texts(&half));
     let alias = with_spec(
         json!({"type": "ExternalName", "externalName": "db.example.com", "clusterIP": "", "clusterIPs": [], "ports": []}),
     );
-    assert!(texts(&alias).contains("it is an alias of db.example.com"), "{}", texts(&alias));
+    assert!(texts(&alias).contains("is a DNS alias for db.example.com"), "{}", texts(&alias));
     assert_eq!(why(&alias).next, "fairlead describe service web -n default");
     let headless = with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
-    assert!(texts(&headless).contains("DNS: web.default.svc.cluster.test is 10.244.0.1"), "{}", texts(&headless));
+    assert!(texts(&headless).contains("DNS: web.default.svc.cluster.test resolves to 10.244.0.1"), "{}", texts(&headless));
 }
 
 #[test]
-fn a_failing_host_condition_applies_by_its_list_of_services() {
+fn failing_host_condition_applies_only_to_affected_services() {
     let reporting = |state: HostConditionState, services: Vec<String>| {
         let condition = HostCondition {
             r#type: "ServiceRouteAvailable".into(),
@@ -291,7 +293,7 @@ fn a_failing_host_condition_applies_by_its_list_of_services() {
 }
 
 #[test]
-fn many_pods_are_a_few_names_and_a_count() {
+fn truncates_long_pod_lists() {
     let many = with(|facts| {
         facts.pods = (0..9).map(|n| pod(&format!("p{n}"), "web", refused())).collect();
         facts.endpoints = None;
@@ -303,7 +305,7 @@ fn many_pods_are_a_few_names_and_a_count() {
 }
 
 #[test]
-fn letters_between_two_words_are_counted() {
+fn computes_edit_distance() {
     for (one, other, count) in [("", "", 0), ("web", "web", 0), ("web", "webb", 1), ("web", "wbe", 2), ("abc", "", 3)] {
         assert_eq!(edits(one, other), count, "{one} {other}");
     }
