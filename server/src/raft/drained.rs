@@ -1,8 +1,11 @@
-//! Members that are told not to lead: they vote, and hand leadership away. The state keeps who they are, so that a
-//! restart changes nothing; while the machine version is older than that, the member itself does, until it restarts.
+//! Member draining. A drained member still votes but gives up leadership.
 //!
-//! INVARIANT: a drained member keeps nobody from being led. If it alone holds what was committed last, no other can be
-//! elected; so it stands when nobody has led for a while, and hands over as soon as another can.
+//! The flag is stored in the replicated state, so it survives a restart. While the machine version is too old for that,
+//! the member holds the flag in memory until it restarts.
+//!
+//! Invariant: draining never leaves the cluster leaderless. If only a drained member has the last committed entry, no
+//! other member can be elected. It therefore campaigns after a period without a leader, and transfers leadership as
+//! soon as another member can take it.
 
 use crate::raft::Consensus;
 use crate::raft::membership::{ManageError, Managed, changed};
@@ -11,46 +14,46 @@ use fairlead_proto::v1::DrainRequest;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The machine version that keeps it.
+/// First machine version that stores the drained flag in the replicated state.
 const KEPT_SINCE: u32 = 2;
-/// Time without a leader after which a drained member stands: others have had several elections by then.
+/// How long a drained member waits without a leader before it campaigns. This gives the others several elections.
 const NOBODY_ELSE: Duration = Duration::from_secs(5);
-/// Between two looks.
+/// How often a drained member checks for a leader.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 impl Consensus {
-    /// This member was told not to lead.
+    /// Returns whether this member is drained and so avoids being the leader.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.inner.drained.load(Ordering::Acquire)
     }
 
-    /// Tells this member not to lead, or that it may again.
+    /// Drains this member, or undoes the drain.
     pub(super) async fn drain(&self, drain: &DrainRequest) -> Managed {
         if drain.name != self.inner.name {
-            return Err(ManageError::Refused(format!("this is {}, not {}", self.inner.name, drain.name)));
+            return Err(ManageError::Refused(format!("this member is {}, not {}", self.inner.name, drain.name)));
         }
         if drain.undo {
             self.keep_drained(false).await?;
-            return Ok(changed(format!("{} may lead again", drain.name)));
+            return Ok(changed(format!("{} is no longer drained and may become the leader", drain.name)));
         }
         self.others_may_lead().await?;
         let kept = self.keep_drained(true).await?;
         if self.is_leader() {
             let handed = match self.heir().await {
                 Some(heir) => self.hand_over(heir).await.map(|_| ()),
-                None => Err(ManageError::Refused("no other voter answers: nobody else can lead".into())),
+                None => Err(ManageError::Refused("no other voter is available to take over leadership".into())),
             };
             if let Err(error) = handed {
                 self.keep_drained(false).await?;
                 return Err(error);
             }
         }
-        let until = if kept { "until --undo" } else { "until --undo or its restart" };
-        Ok(changed(format!("{} votes and does not lead, {until}", drain.name)))
+        let until = if kept { "until --undo" } else { "until --undo or a restart" };
+        Ok(changed(format!("{} is drained: it votes but does not lead, {until}", drain.name)))
     }
 
-    /// Keeps in the state what this member is told. False: not all members know how to yet.
+    /// Sets the drained flag. Returns whether it was also replicated, which requires [`PERSISTED_DRAIN_VERSION`].
     async fn keep_drained(&self, drained: bool) -> Result<bool, ManageError> {
         let kept = self.local().state.machine_version() >= KEPT_SINCE;
         if kept {
@@ -65,17 +68,17 @@ impl Consensus {
         self.may_elect();
     }
 
-    /// Lets this member stand for election if nothing speaks against it.
+    /// Enables or disables elections on this member according to [`Consensus::may_lead`].
     pub(super) fn may_elect(&self) {
         self.inner.raft.runtime_config().elect(self.may_lead());
     }
 
-    /// Nothing speaks against this member's leading.
+    /// Returns whether this member may become the leader: it is not drained, rejoining or failed.
     pub(super) fn may_lead(&self) -> bool {
         !self.is_drained() && !self.is_returning() && self.failure().is_none()
     }
 
-    /// Follows what the state says of this member.
+    /// Keeps this member's in-memory drained flag in sync with the replicated state.
     pub(super) async fn follow_drained(self) {
         let mut snapshots = self.subscribe();
         let mut known = None;
@@ -86,7 +89,7 @@ impl Consensus {
                 own.filter(|_| state.machine_version() >= KEPT_SINCE)
             };
             match (known, told) {
-                // What it was told before the state could keep it stays.
+                // Preserve a drain that was requested before the machine version could store it.
                 (None, Some(false)) => {}
                 (_, Some(drained)) if known != told => self.set_drained(drained),
                 _ => {}
@@ -99,7 +102,7 @@ impl Consensus {
         }
     }
 
-    /// Stands while drained if nobody else is elected, and hands over again.
+    /// Campaigns while drained if no other member gets elected, then transfers leadership as soon as possible.
     pub(super) async fn stand_in(self) {
         let mut leaderless = Duration::ZERO;
         loop {
@@ -116,7 +119,7 @@ impl Consensus {
                 None => {
                     leaderless += LOOK_EVERY;
                     if leaderless == NOBODY_ELSE {
-                        tracing::warn!("nobody else is elected: this member stands, although it is not to lead");
+                        tracing::warn!("no other member was elected; campaigning although this member is drained");
                         self.inner.raft.runtime_config().elect(true);
                     }
                 }
@@ -124,7 +127,7 @@ impl Consensus {
                     if let Some(heir) = self.heir().await
                         && let Err(error) = self.hand_over(heir).await
                     {
-                        tracing::debug!(%error, "nobody else can lead yet");
+                        tracing::debug!(%error, "failed to transfer leadership from this drained member; retrying");
                     }
                 }
                 Some(_) if leaderless > Duration::ZERO => {
@@ -136,7 +139,8 @@ impl Consensus {
         }
     }
 
-    /// Enough voters are left that may lead: one more than none, where there are so many, so that one may die.
+    /// Checks that enough other voters are reachable and undrained: two, so that one may fail, or one in a smaller
+    /// cluster.
     async fn others_may_lead(&self) -> Result<(), ManageError> {
         let voters = self.status().voters;
         let others = voters.iter().filter(|id| **id != self.inner.id);
@@ -145,6 +149,6 @@ impl Consensus {
         if willing >= 2.min(voters.len().saturating_sub(1)).max(1) {
             return Ok(());
         }
-        Err(ManageError::Refused(format!("of the other voters only {willing} may lead and answer: put one back first")))
+        Err(ManageError::Refused(format!("too few other voters are reachable and undrained ({willing}); restore or undrain one first")))
     }
 }

@@ -1,4 +1,4 @@
-//! The note that keeps a member whose state differs from the others' from starting again with it.
+//! The fence marker: a file that stops a member with diverged state from restarting on the same data directory.
 
 use fairlead_proto::tls::write_private;
 use std::io;
@@ -6,15 +6,15 @@ use std::path::Path;
 
 const FILE: &str = "fenced";
 
-/// Notes why.
+/// Writes the fence marker, recording `reason`.
 ///
 /// # Errors
-/// It can't be written.
+/// Fails if the file cannot be written.
 pub(super) fn note(data_dir: &Path, why: &str) -> io::Result<()> {
     write_private(&data_dir.join(FILE), why)
 }
 
-/// Why this directory is of no use any more; `None` = it is fine.
+/// Returns why this data directory was fenced, or `None` if it has no readable marker.
 pub(super) fn noted(data_dir: &Path) -> Option<String> {
     std::fs::read_to_string(data_dir.join(FILE)).ok()
 }

@@ -1,9 +1,10 @@
-//! Forwarded writes: one stream to the leader carries all of this member's proposals, many a message, and brings back
-//! what became of each.
+//! Write forwarding. One stream carries all of a follower's proposals to the leader in batches and returns their
+//! outcomes.
 //!
-//! INVARIANT: a proposal counts as sent once the stream's body took it. Before that it was certainly not proposed; after
-//! it only an answer says what became of it. Each is answered once, also when the stream breaks. One that was decided is
-//! answered when this member has applied it, so that its caller reads its own write.
+//! Invariant: a proposal counts as sent once the request body has dequeued it. Before that it was definitely not
+//! proposed; after that only a response can establish its outcome. Each caller gets exactly one reply, even if the
+//! stream breaks. A committed proposal is acknowledged once this member has applied it, so that the caller reads its
+//! own write, unless [`LOCAL_APPLY_TIMEOUT`] expires first.
 
 use crate::pki::Identity;
 use crate::raft::peers::{Peers, never_sent};
@@ -25,20 +26,21 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Proposals waiting to be sent.
+/// Maximum number of proposals waiting to be sent.
 const QUEUE: usize = 1_024;
-/// Proposals, and bytes of them or of their outcomes, in one message, give or take one.
+/// Maximum number of proposals in one request.
 const MOST: usize = 512;
+/// Soft limit on the bytes of proposals or outcomes in one message.
 const BYTES: usize = 1024 * 1024;
-/// Answers of one stream waiting to be sent.
+/// Maximum number of responses waiting to be sent on one stream.
 const ANSWERS: usize = 64;
-/// A decided write is answered after that time even if this member lags: its caller then has to read with the outcome's
-/// revision.
+/// How long a committed write waits to be applied on this member. After that it is acknowledged anyway, and the caller
+/// must read at the outcome's revision to see it.
 const LAG: Duration = Duration::from_secs(1);
-/// How often lagging and silence are looked at.
+/// How often to check for overdue local applies and for a stalled stream.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// What became of a proposal.
+/// The outcome of a proposal, or the reason why there is none.
 type Decided = Result<Outcome, ProposeError>;
 type Reply = oneshot::Sender<Decided>;
 
@@ -48,7 +50,7 @@ struct Waiting {
     reply: Reply,
 }
 
-/// Hands proposals to the leader. The stream is opened by the first one for a leader, and again after it broke.
+/// Forwards proposals to the leader. The stream opens on first use and reopens after a failure or a leader change.
 pub(crate) struct Forwarder {
     peers: Arc<Peers>,
     published: watch::Receiver<Published>,
@@ -60,17 +62,17 @@ impl Forwarder {
         Self { peers, published, line: Mutex::default() }
     }
 
-    /// Has the leader decide.
+    /// Forwards a proposal to `leader` and waits for its outcome.
     pub(crate) async fn propose(&self, leader: u64, logged: Logged) -> Decided {
-        let broke = || ProposeError::NotProposed("the way to the leader broke before the write was sent".into());
+        let broke = || ProposeError::NotProposed("the connection to the leader broke before the write was sent".into());
         let (reply, decided) = oneshot::channel();
         let queue = self.queue(leader)?;
         queue.send(Waiting { logged, reply }).await.map_err(|_| broke())?;
-        // What the body took is answered in any case; what it didn't take goes with the queue.
+        // A sent proposal always gets a reply, so a dropped sender means that it was never sent.
         decided.await.map_err(|_| broke())?
     }
 
-    /// The queue of the stream to a leader, opened if there is none.
+    /// Returns the proposal queue of the stream to `leader`, opening the stream if necessary.
     fn queue(&self, leader: u64) -> Result<mpsc::Sender<Waiting>, ProposeError> {
         let mut line = self.line.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((to, queue)) = &*line
@@ -79,7 +81,7 @@ impl Forwarder {
         {
             return Ok(queue.clone());
         }
-        let unknown = || ProposeError::NotProposed(format!("the leader {leader} is not known here yet"));
+        let unknown = || ProposeError::NotProposed(format!("the address of leader {leader} is not known to this member yet"));
         let client = self.peers.client(leader).ok_or_else(unknown)?;
         let (queue, waiting) = mpsc::channel(QUEUE);
         let body = Body { waiting, sent: Arc::default(), header: self.peers.header(leader) };
@@ -89,7 +91,7 @@ impl Forwarder {
     }
 }
 
-/// Proposals that are sent and not answered, by their id within the stream.
+/// Proposals that were sent and await a response, keyed by their ID within the stream.
 #[derive(Default)]
 struct Sent(Mutex<State>);
 
@@ -105,7 +107,7 @@ impl Sent {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers everything that is sent with an error, and lets nothing more be.
+    /// Fails every in-flight proposal and prevents more from being sent.
     fn close(&self, why: impl Fn() -> ProposeError) {
         let mut state = self.lock();
         state.closed = true;
@@ -114,21 +116,22 @@ impl Sent {
         }
     }
 
-    /// Something has waited for so long that an answer won't come.
+    /// Returns whether the oldest proposal has waited longer than the leader can take to respond.
     fn is_stalled(&self) -> bool {
         let oldest = self.lock().replies.first_key_value().map(|(_, (at, _))| *at);
         oldest.is_some_and(|at| at.elapsed() > DECIDED_WITHIN + LAG)
     }
 }
 
-/// What was sent and is let go of without an answer may have been executed: whoever waits must not take it for not sent.
+/// Fails the remaining proposals with an unknown outcome. They may have been executed, so their callers must not treat
+/// them as unsent.
 impl Drop for Sent {
     fn drop(&mut self) {
-        self.close(|| ProposeError::Unknown("the way to the leader ended".into()));
+        self.close(|| ProposeError::Unknown("the stream to the leader was closed".into()));
     }
 }
 
-/// The stream's body: takes what waits.
+/// The stream's request body, which batches queued proposals.
 struct Body {
     waiting: mpsc::Receiver<Waiting>,
     sent: Arc<Sent>,
@@ -154,11 +157,11 @@ impl Body {
         }
     }
 
-    /// Notes proposals as sent; `None` if the stream has ended beside.
+    /// Registers a batch as in flight, skipping cancelled proposals. Returns `None` if the stream has closed.
     fn take(&self, taken: Vec<Waiting>) -> Option<Vec<Proposal>> {
         let mut state = self.sent.lock();
         if state.closed {
-            return None; // Whoever waits hears that nothing was sent.
+            return None; // Dropping the batch reports it to its callers as not proposed.
         }
         let now = Instant::now();
         let wanted = taken.into_iter().filter(|one| !one.reply.is_closed());
@@ -172,33 +175,33 @@ impl Body {
     }
 }
 
-/// Runs one stream to its end.
+/// Drives one forwarding stream until it ends, then fails the proposals still in flight.
 async fn run(mut client: PeerClient<Channel>, body: Body, published: watch::Receiver<Published>) {
     let sent = body.sent.clone();
     match client.forward(futures::stream::unfold(body, Body::next)).await {
         Ok(answers) => {
             let mut line = Line { sent: sent.clone(), published, decided: BTreeMap::new() };
             let why = line.receive(answers.into_inner()).await;
-            sent.close(|| ProposeError::Unknown(format!("the leader did not answer: {why}")));
+            sent.close(|| ProposeError::Unknown(format!("the leader did not respond: {why}")));
         }
         Err(status) if never_sent(&status) => {
-            sent.close(|| ProposeError::NotProposed(format!("the leader can't be reached: {}", status.message())))
+            sent.close(|| ProposeError::NotProposed(format!("the leader is unreachable: {}", status.message())))
         }
         Err(status) => {
-            sent.close(|| ProposeError::Unknown(format!("the leader did not answer: {}", status.message())));
+            sent.close(|| ProposeError::Unknown(format!("the leader did not respond: {}", status.message())));
         }
     }
 }
 
-/// The receiving side of a stream.
+/// Reads the leader's responses and replies to the callers.
 struct Line {
     sent: Arc<Sent>,
     published: watch::Receiver<Published>,
-    /// Decided, and not yet applied here: by index and id.
+    /// Committed proposals that this member has not applied yet, keyed by log index and proposal ID.
     decided: BTreeMap<(u64, u64), (Instant, Outcome, Reply)>,
 }
 
-/// What was decided is answered in any case.
+/// Replies to every committed proposal, even if this member has not applied it yet.
 impl Drop for Line {
     fn drop(&mut self) {
         self.release(Some(Duration::ZERO));
@@ -206,7 +209,7 @@ impl Drop for Line {
 }
 
 impl Line {
-    /// Hands answers on until the stream ends; says why it did.
+    /// Dispatches responses until the stream ends, and returns the reason why it ended.
     async fn receive(&mut self, mut answers: Streaming<ForwardResponse>) -> String {
         let mut look = tokio::time::interval(LOOK);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -214,19 +217,19 @@ impl Line {
             tokio::select! {
                 answer = answers.message() => match answer {
                     Ok(Some(answer)) => answer.decisions.into_iter().for_each(|decision| self.hear(decision)),
-                    Ok(None) => return "it ended the stream".into(),
+                    Ok(None) => return "the stream was closed".into(),
                     Err(status) => return status.message().to_owned(),
                 },
                 changed = self.published.changed(), if !self.decided.is_empty() => {
                     if changed.is_err() {
-                        return "this member stops".into();
+                        return "this member is shutting down".into();
                     }
                     self.release(None);
                 }
                 _ = look.tick() => {
                     self.release(Some(LAG));
                     if self.sent.is_stalled() {
-                        return "it is silent".into();
+                        return "the request timed out".into();
                     }
                 }
             }
@@ -235,7 +238,7 @@ impl Line {
 
     fn hear(&mut self, decision: Decision) {
         let Some((_, reply)) = self.sent.lock().replies.remove(&decision.id) else {
-            return; // Answered already, or never asked.
+            return; // The proposal already has a reply, or its ID is unknown.
         };
         let (id, index) = (decision.id, decision.index);
         match decided(decision) {
@@ -246,7 +249,7 @@ impl Line {
         }
     }
 
-    /// Answers what is applied here, and what waited longer than that for it.
+    /// Replies to the proposals that this member has applied, and to those that have waited at least `max_wait`.
     fn release(&mut self, late: Option<Duration>) {
         let applied = self.published.borrow_and_update().index;
         let mut behind = 0_u64;
@@ -261,7 +264,7 @@ impl Line {
             let _ = reply.send(Ok(outcome));
         }
         if behind > 0 {
-            tracing::warn!(writes = behind, applied, "this member lags behind writes that it answers for");
+            tracing::warn!(writes = behind, applied, "acknowledged writes that this lagging member has not applied yet");
         }
     }
 }
@@ -283,7 +286,7 @@ fn decision(id: u64, decided: Result<(Outcome, u64), ProposeError>) -> Decision 
     }
 }
 
-/// The leader's side: takes a stream of proposals and answers it.
+/// Serves a forwarding stream on the leader: proposes each entry and streams back the decisions.
 pub(crate) fn answer(
     service: &PeerService,
     (who, requests): (Identity, Streaming<ForwardRequest>),
@@ -297,7 +300,7 @@ type Answers = mpsc::Sender<Result<ForwardResponse, Status>>;
 
 async fn take(service: PeerService, (who, mut requests): (Identity, Streaming<ForwardRequest>), to: Answers) {
     while let Ok(Some(request)) = requests.message().await {
-        // What is refused here was certainly not proposed: an answer says so, a status would not.
+        // Report rejections as decisions. A gRPC error would leave the follower unsure whether anything was proposed.
         let consensus = service.check(&who, request.header.as_ref()).and_then(|()| service.consensus().cloned());
         let (decisions, entries) = sort_out(request.proposals, consensus.as_ref().err());
         if !decisions.is_empty() && to.send(Ok(ForwardResponse { decisions })).await.is_err() {
@@ -309,18 +312,18 @@ async fn take(service: PeerService, (who, mut requests): (Identity, Streaming<Fo
     }
 }
 
-/// Ids, and the entries that they name.
+/// Proposal IDs and their entries, in matching order.
 type Entries = (Vec<u64>, Vec<Logged>);
 
-/// What can't be proposed is decided at once.
+/// Splits proposals into immediate rejections and entries to propose. If `rejection` is set, all are rejected.
 fn sort_out(proposals: Vec<Proposal>, refused: Option<&Status>) -> (Vec<Decision>, Entries) {
     let (mut decisions, mut ids, mut entries) = (Vec::new(), Vec::new(), Vec::new());
     for proposal in proposals {
         let entry = match (refused, Logged::decode(&proposal.entry)) {
             (Some(why), _) => Err(why.message().to_owned()),
             (None, Ok(entry)) if entry.is_known() => Ok(entry),
-            (None, Ok(_)) => Err("the command is not known to the leader: is it of an older version?".to_owned()),
-            (None, Err(error)) => Err(format!("the entry can't be read: {error}")),
+            (None, Ok(_)) => Err("the leader does not support this command; it may be running an older version".to_owned()),
+            (None, Err(error)) => Err(format!("failed to decode the entry: {error}")),
         };
         match entry {
             Ok(entry) => {
@@ -333,10 +336,10 @@ fn sort_out(proposals: Vec<Proposal>, refused: Option<&Status>) -> (Vec<Decision
     (decisions, (ids, entries))
 }
 
-/// Proposes in the order of the stream, and answers beside it.
+/// Proposes a batch in stream order and spawns a task that sends the decisions.
 async fn propose(consensus: &Consensus, (ids, entries): Entries, to: &Answers) {
     let results = consensus.propose_many_here(entries).await;
-    // Each result goes with its id: what is polled in vain takes none.
+    // Zipping keeps each ID with its result, even when a poll below finds no result ready.
     let mut decisions =
         Box::pin(futures::stream::iter(ids).zip(results).map(|(id, result)| decision(id, result)).fuse());
     let to = to.clone();
@@ -344,7 +347,7 @@ async fn propose(consensus: &Consensus, (ids, entries): Entries, to: &Answers) {
         while let Some(first) = decisions.next().await {
             let mut bytes = first.encoded_len();
             let mut together = vec![first];
-            // Those that are decided already go along.
+            // Add decisions that are already available to the same response.
             while bytes < BYTES
                 && let Some(Some(next)) = decisions.next().now_or_never()
             {
@@ -364,7 +367,7 @@ mod tests {
     use fairlead_proto::internal::v1::Entry;
 
     #[tokio::test]
-    async fn what_was_sent_and_is_forgotten_is_unknown_and_what_was_decided_is_answered() {
+    async fn drop_fails_in_flight_as_unknown_and_acknowledges_committed() {
         let (_queue, waiting) = mpsc::channel(1);
         let body = Body { waiting, sent: Arc::default(), header: PeerHeader::default() };
         let propose = || {
@@ -379,7 +382,7 @@ mod tests {
         let mut line = Line { sent: body.sent.clone(), published, decided: BTreeMap::new() };
         let outcome = Outcome { revision: 7, ..Outcome::default() };
         line.hear(Decision { id: 2, index: 9, outcome: Some(outcome), ..Decision::default() });
-        // As after a panic: nobody says anything more.
+        // Simulate a panic: both halves are dropped without being closed.
         drop((line, body));
         assert!(matches!(forgotten.await, Ok(Err(ProposeError::Unknown(_)))));
         assert_eq!(decided.await.unwrap().unwrap().revision, 7);

@@ -1,34 +1,36 @@
-//! What a member that joined keeps of it, beside its database: its id, the cluster's fingerprint, and whom it knew.
+//! The join record (`joined.json`) of a member that joined an existing cluster: its ID, the cluster fingerprint and its
+//! initial peers.
 //!
-//! The nonce is kept before the cluster is asked, the rest before the first start: an answer that got lost is given
-//! again, and a directory that got lost makes another member, which must not take the first one's place.
+//! The nonce is saved before the join request is sent, and the rest before the first start. A retry after a lost
+//! response therefore gets the same response. A server that lost its directory has a new nonce, so it cannot take the
+//! original member's place.
 
 use fairlead_proto::tls::write_private;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A joined member's place in the cluster.
+/// Persistent record of how this member joined its cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// Random, made before it asked.
+    /// Random value, generated before the first join request, that identifies retries.
     pub nonce: String,
-    /// Its id; 0 = it has not been answered yet.
+    /// The assigned member ID, or 0 until the join request succeeds.
     pub id: u64,
-    /// By which members know each other's messages.
+    /// The cluster fingerprint, which members check on peer requests.
     pub fingerprint: String,
-    /// Members at that time: id, name, host:peerport.
+    /// The members at join time, as (ID, name, peer `host:port`).
     pub members: Vec<(u64, String, String)>,
-    /// Its database was made: a later start that finds none has lost it, with its votes.
+    /// Whether the database was created. If so, a missing database means that the member lost its data and its votes.
     #[serde(default)]
     pub started: bool,
 }
 
 impl Joined {
-    /// As a data directory has it; `None` = its member never asked to join.
+    /// Reads the join record from `data_dir`. Returns `None` if the member never tried to join.
     ///
     /// # Errors
-    /// It can't be read.
+    /// Fails if the file cannot be read or parsed.
     pub fn read(data_dir: &Path) -> io::Result<Option<Self>> {
         let path = path(data_dir);
         let text = match std::fs::read_to_string(&path) {
@@ -41,33 +43,35 @@ impl Joined {
         parsed.map(Some).map_err(damaged)
     }
 
-    /// One that finds its database gone has forgotten its votes: it must not come back as itself. Asked before a database
-    /// is made.
+    /// Checks that a member that has started before still has its database. Call this before opening storage.
+    ///
+    /// A member without its database has lost its votes and must not return under the same ID.
     ///
     /// # Errors
-    /// What to do about it.
+    /// Returns a message with recovery instructions if the database is missing.
     pub fn check_database(&self, data_dir: &Path, name: &str) -> Result<(), String> {
         if self.started && !data_dir.join("db").join("CURRENT").exists() {
             return Err(format!(
-                "this member joined as {name} before and its database in {} is gone: remove it (`fairlead member remove {name}`), empty the directory, and let it --join anew",
+                "this member previously joined as {name}, but its database in {} is gone: remove it \
+                     (`fairlead member remove {name}`), empty the directory, and start it with --join again",
                 data_dir.display()
             ));
         }
         Ok(())
     }
 
-    /// Notes that there is a database from now on, if that isn't noted.
+    /// Records that the database exists, unless that is already recorded.
     ///
     /// # Errors
-    /// It can't be written.
+    /// Fails if the file cannot be written.
     pub fn note_start(&self, data_dir: &Path) -> io::Result<()> {
         if self.started { Ok(()) } else { Self { started: true, ..self.clone() }.write(data_dir) }
     }
 
-    /// Keeps it.
+    /// Saves the record in `data_dir`.
     ///
     /// # Errors
-    /// It can't be written.
+    /// Fails if the directory cannot be created or the file cannot be written.
     pub fn write(&self, data_dir: &Path) -> io::Result<()> {
         std::fs::create_dir_all(data_dir)?;
         write_private(&path(data_dir), &serde_json::to_string(self).map_err(io::Error::other)?)

@@ -1,7 +1,7 @@
-//! Changes of who belongs to the cluster and who votes. The leader makes them, one at a time; any member passes them on.
+//! Membership changes. The leader executes them one at a time; other members forward them to it.
 //!
-//! INVARIANT: no change is made after which the voters that answer are no majority. An id is given once: one that left
-//! is remembered in the state before Raft forgets it.
+//! Invariant: a change is rejected if the reachable voters would not form a quorum afterwards. Member IDs are never
+//! reused: a removed ID is retired in the replicated state before it leaves Raft's membership.
 
 use crate::machine::{State, members::free_id};
 use crate::raft::types::{MemberAddress, TypeConfig, member_id};
@@ -21,37 +21,38 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-/// Entries that a learner may be behind when it begins to vote.
+/// Maximum number of log entries by which a learner may lag when it is promoted.
 const CAUGHT_UP: u64 = 1_000;
-/// Time for a member to say how it is.
+/// Timeout for a member status request.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-/// Time for one change.
+/// Timeout for one membership change.
 const CHANGED_WITHIN: Duration = Duration::from_secs(20);
-/// Time for another change to end.
+/// How long to wait for another membership change to finish.
 const TURN: Duration = Duration::from_secs(5);
-/// Time for another member to lead.
+/// How long to wait for an election or a leadership transfer.
 const HANDED_WITHIN: Duration = Duration::from_secs(3);
-/// A removed member gets this long to hear of it by its log: rounds, and the pause between two.
+/// How many times to poll a removed member while waiting for it to apply its own removal.
 const HEARS_WITHIN_ROUNDS: u32 = 20;
+/// Delay between those polls.
 const HEARS_ROUND: Duration = Duration::from_millis(100);
-/// Leaders asked one after the other.
+/// Maximum number of successive leaders to which a change is sent.
 const ATTEMPTS: u32 = 4;
-/// Members at most, learners included.
+/// Maximum number of members, including learners.
 const MOST: usize = 16;
 
-/// Why nothing was changed.
+/// Error returned when a membership change fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ManageError {
-    /// There is no such member.
+    /// No member has this name.
     #[error("there is no member called {0:?}")]
     NoMember(String),
-    /// It is not allowed, or would harm; the sentence says what to do.
+    /// The change is invalid or unsafe. The message says what to do.
     #[error("{0}")]
     Refused(String),
-    /// Another member leads now, and nothing was done here.
-    #[error("another member leads now")]
+    /// Leadership moved to another member, and this one changed nothing.
+    #[error("leadership moved to another member")]
     Moved,
-    /// No leader, no quorum, or not in time; it may be tried again, and may have been done.
+    /// There was no leader or no quorum, or the change timed out. It may have taken effect and can be retried.
     #[error("{0}")]
     Unavailable(String),
 }
@@ -71,10 +72,10 @@ impl From<ProposeError> for ManageError {
 pub(super) type Managed = Result<ManageResponse, ManageError>;
 
 impl Consensus {
-    /// Makes a change, or has it made by the member that can.
+    /// Executes a membership change, forwarding it to the leader or, for a drain, to the member being drained.
     ///
     /// # Errors
-    /// [`ManageError`].
+    /// See [`ManageError`].
     pub async fn manage(&self, change: Change) -> Managed {
         if let Change::Drain(drain) = &change {
             let id = self.member_called(&drain.name)?;
@@ -101,13 +102,13 @@ impl Consensus {
             let moved = leadership.wait_for(|now| now.is_some_and(|now| now != leader));
             let _ = timeout(HANDED_WITHIN, moved).await;
         }
-        Err(ManageError::Unavailable("leadership goes from one to another: try again".into()))
+        Err(ManageError::Unavailable("leadership keeps changing; try again".into()))
     }
 
-    /// Makes a change on this member, which leads (or is the one to be drained).
+    /// Executes a membership change on this member, which must be the leader or the member being drained.
     ///
     /// # Errors
-    /// [`ManageError`].
+    /// See [`ManageError`].
     pub async fn manage_here(&self, change: Change) -> Managed {
         if let Change::Drain(drain) = &change {
             return self.drain(drain).await;
@@ -115,10 +116,10 @@ impl Consensus {
         if !self.is_leader() {
             return Err(ManageError::Moved);
         }
-        // Servers that come at the same time take turns; a change that takes long is not waited for.
-        let Ok(_one) = timeout(TURN, self.inner.managing.lock()).await else {
+        // Wait briefly so that concurrent joins succeed in turn, but do not queue behind a slow change.
+        let Ok(_guard) = timeout(TURN, self.inner.managing.lock()).await else {
             return Err(ManageError::Refused(
-                "another change of the members is under way: try again when it is done".into(),
+                "another membership change is in progress; try again when it has finished".into(),
             ));
         };
         let made = async {
@@ -131,7 +132,7 @@ impl Consensus {
             }
         };
         let late = |_| {
-            ManageError::Unavailable("not done within 20 s: look at `fairlead member list` before trying again".into())
+            ManageError::Unavailable("the membership change did not finish within 20 s; check `fairlead member list` before retrying".into())
         };
         timeout(CHANGED_WITHIN, made).await.map_err(late)?
     }
@@ -140,7 +141,7 @@ impl Consensus {
         let mut peer = self.peer(id).await?;
         let request = ManageRequest { header: Some(self.header(id)), change: Some(change) };
         let asked = timeout(CHANGED_WITHIN, peer.manage(request)).await;
-        let answer = asked.map_err(|_| ManageError::Unavailable("the member did not answer within 20 s".into()))?;
+        let answer = asked.map_err(|_| ManageError::Unavailable("the member did not respond within 20 s".into()))?;
         answer.map(tonic::Response::into_inner).map_err(|status| match status.code() {
             tonic::Code::NotFound => ManageError::NoMember(status.message().to_owned()),
             tonic::Code::FailedPrecondition => ManageError::Refused(status.message().to_owned()),
@@ -149,7 +150,8 @@ impl Consensus {
         })
     }
 
-    /// Members that the state has and Raft hasn't: who joins just now, and who was lost in a recovery.
+    /// Returns the members that are in the replicated state but not in Raft's membership. They are either still joining
+    /// or were dropped by a recovery.
     #[must_use]
     pub fn strays(&self) -> Vec<Member> {
         let known = self.known_to_raft();
@@ -158,7 +160,7 @@ impl Consensus {
 
     fn member_called(&self, name: &str) -> Result<u64, ManageError> {
         let found = self.members().into_iter().find(|member| member.name == name);
-        // After a recovery the state still knows those that Raft has lost.
+        // Members dropped by a recovery remain only in the replicated state.
         let state = self.local().state.clone();
         let found = found.or_else(|| state.members().find(|member| member.name == name).cloned());
         found.map(|member| member.id).ok_or_else(|| ManageError::NoMember(name.to_owned()))
@@ -180,7 +182,7 @@ impl Consensus {
             peer_address: address.peer_address,
         });
         let fingerprint = self.inner.peers.fingerprint().to_owned();
-        tracing::info!(member = member.name, id = member.id, "a learner is taken in");
+        tracing::info!(member = member.name, id = member.id, "added a learner");
         let joined = JoinResponse { id: member.id, fingerprint, members: members.collect() };
         Ok(ManageResponse { joined: Some(joined), changed: None })
     }
@@ -188,7 +190,7 @@ impl Consensus {
     async fn promote(&self, promote: &PromoteRequest) -> Managed {
         let id = self.member_called(&promote.name)?;
         if self.status().voters.contains(&id) {
-            return Err(ManageError::Refused(format!("{} votes already", promote.name)));
+            return Err(ManageError::Refused(format!("{} is already a voter", promote.name)));
         }
         if self.strays().iter().any(|member| member.id == id) {
             return Err(ManageError::Refused(why_lost(&promote.name)));
@@ -196,16 +198,16 @@ impl Consensus {
         let (last, matched) = self.progress(id);
         let behind = matched.map(|index| last.saturating_sub(index));
         if behind.is_none_or(|behind| behind > CAUGHT_UP) {
-            let how = behind.map_or("nothing of the log has reached it".to_owned(), |behind| {
-                format!("it is {behind} entries behind, {CAUGHT_UP} are allowed")
+            let how = behind.map_or("it has not received any log entries".to_owned(), |behind| {
+                format!("it is {behind} entries behind, and the limit is {CAUGHT_UP}")
             });
             return Err(ManageError::Refused(format!("{} has not caught up: {how}; try again later", promote.name)));
         }
         if self.status_of(id).await.is_none() {
-            return Err(ManageError::Refused(format!("{} does not answer: it would vote for nobody", promote.name)));
+            return Err(ManageError::Refused(format!("{} is unreachable; make sure that it is running before promoting it", promote.name)));
         }
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
-        Ok(changed(format!("{} votes now", promote.name)))
+        Ok(changed(format!("{} is now a voter", promote.name)))
     }
 
     async fn remove(&self, remove: &RemoveRequest) -> Managed {
@@ -214,18 +216,18 @@ impl Consensus {
         if voters.contains(&id) {
             let rest: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
             self.would_go_on(&rest, &remove.name).await?;
-            // A leader doesn't remove itself: whoever leads after it does.
+            // A leader does not remove itself. It transfers leadership, and the request is retried on its successor.
             if id == self.inner.id {
-                let nobody = || ManageError::Refused("no other voter can lead: nobody would be left".into());
+                let nobody = || ManageError::Refused("cannot remove the leader: no other voter is available to take over".into());
                 self.hand_over(self.heir().await.ok_or_else(nobody)?).await?;
                 return Err(ManageError::Moved);
             }
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await?;
         }
-        // Its own log tells it, as long as it is a learner.
+        // The member still replicates as a learner, so it learns of its removal from its own log.
         self.settle(command::Kind::RemoveMember(RemoveMember { id })).await?;
         for _ in 0..HEARS_WITHIN_ROUNDS {
-            // It stops when it has heard.
+            // The member stops responding once it has applied its removal.
             if self.status_of(id).await.is_none() {
                 break;
             }
@@ -234,41 +236,41 @@ impl Consensus {
         if self.known_to_raft().contains_key(&id) {
             self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), false).await?;
         }
-        Ok(changed(format!("{} is no member any more", remove.name)))
+        Ok(changed(format!("{} was removed from the cluster", remove.name)))
     }
 
     async fn transfer(&self, transfer: &TransferRequest) -> Managed {
         let heir = if transfer.name.is_empty() {
-            self.heir().await.ok_or_else(|| ManageError::Refused("no other voter answers: nobody can lead".into()))?
+            self.heir().await.ok_or_else(|| ManageError::Refused("no other voter is available to take over leadership".into()))?
         } else {
             self.member_called(&transfer.name)?
         };
         if heir == self.inner.id {
-            return Ok(changed(format!("{} leads already", self.inner.name)));
+            return Ok(changed(format!("{} is already the leader", self.inner.name)));
         }
         if !self.status().voters.contains(&heir) {
-            return Err(ManageError::Refused(format!("{} does not vote: promote it first", transfer.name)));
+            return Err(ManageError::Refused(format!("{} is not a voter; promote it first", transfer.name)));
         }
         let heard = self.status_of(heir).await;
-        let heard = heard.ok_or_else(|| ManageError::Refused(format!("{} does not answer", self.name_of(heir))))?;
+        let heard = heard.ok_or_else(|| ManageError::Refused(format!("{} is unreachable", self.name_of(heir))))?;
         if heard.drained {
             let name = heard.name;
             return Err(ManageError::Refused(format!(
-                "{name} was told not to lead: `fairlead member drain {name} --undo` lets it"
+                "{name} is drained; run `fairlead member drain {name} --undo` to let it lead"
             )));
         }
         let leader = self.hand_over(heir).await?;
         let name = self.name_of(leader);
         if leader != heir {
-            return Err(ManageError::Unavailable(format!("{name} leads now instead: try again")));
+            return Err(ManageError::Unavailable(format!("{name} became the leader instead; try again")));
         }
         Ok(ManageResponse {
-            changed: Some(MemberChanged { message: format!("{name} leads now"), leader: name }),
+            changed: Some(MemberChanged { message: format!("{name} is now the leader"), leader: name }),
             joined: None,
         })
     }
 
-    /// Hands leadership over and waits until another member has it; the answer is who.
+    /// Transfers leadership to `successor` and returns the ID of the new leader, which may be a different member.
     pub(super) async fn hand_over(&self, heir: u64) -> Result<u64, ManageError> {
         let mut leadership = self.subscribe_leadership();
         let handing = self.inner.raft.trigger().transfer_leader(heir).await;
@@ -276,21 +278,21 @@ impl Consensus {
         let own = self.inner.id;
         let taken = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != own));
         let leader = timeout(HANDED_WITHIN, taken).await.ok().and_then(Result::ok).and_then(|leader| *leader);
-        leader.ok_or_else(|| ManageError::Unavailable("no other member took over in time".into()))
+        leader.ok_or_else(|| ManageError::Unavailable("leadership transfer timed out".into()))
     }
 
-    /// What a member says of itself, if it answers now.
+    /// Requests the status of member `id`. Returns `None` if the request fails or times out.
     pub(crate) async fn status_of(&self, id: u64) -> Option<MemberStatus> {
         let mut peer = self.peer(id).await.ok()?;
         let answer = timeout(ANSWERS_WITHIN, peer.member_status(MemberStatusRequest {})).await;
         Some(answer.ok()?.ok()?.into_inner())
     }
 
-    /// The rest must be a majority of itself that answers, now: a change that has begun can't be taken back, and waits
-    /// for its quorum for ever.
+    /// Checks that a majority of the `remaining` voters is reachable now. A membership change cannot be cancelled once
+    /// it has started, and would wait for its quorum forever.
     async fn would_go_on(&self, rest: &BTreeSet<u64>, name: &str) -> Result<(), ManageError> {
         if rest.is_empty() {
-            return Err(ManageError::Refused(format!("{name} is the last voter: nobody would be left")));
+            return Err(ManageError::Refused(format!("cannot remove {name}: it is the last voter")));
         }
         let asked = rest.iter().map(|id| async move { *id == self.inner.id || self.status_of(*id).await.is_some() });
         let answering = futures::future::join_all(asked).await.into_iter().filter(|answers| *answers).count();
@@ -298,7 +300,7 @@ impl Consensus {
             return Ok(());
         }
         Err(ManageError::Refused(format!(
-            "without {name} the cluster would have no quorum: of the other {} voters {answering} answer",
+            "without {name} the cluster would have no quorum: of the {} other voters, {answering} responded",
             rest.len()
         )))
     }
@@ -308,7 +310,7 @@ impl Consensus {
         done.map(drop).map_err(|error| refused(&error))
     }
 
-    /// Proposes what must be accepted.
+    /// Proposes a command and turns a state machine rejection into an error.
     pub(super) async fn settle(&self, command: command::Kind) -> Result<(), ManageError> {
         let outcome = self.propose(stamp(command, None)).await?;
         outcome.rejection.map_or(Ok(()), |rejection| Err(ManageError::Refused(rejection.message)))
@@ -320,7 +322,7 @@ impl Consensus {
         metrics.membership_config.membership().nodes().map(|(id, node)| (*id, node.clone())).collect()
     }
 
-    /// Last index of the log, and up to where a member has it.
+    /// Returns the leader's last log index and the last index replicated to member `id`.
     fn progress(&self, id: u64) -> (u64, Option<u64>) {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
@@ -333,40 +335,44 @@ impl Consensus {
     }
 }
 
-/// What is said of a member that only the state knows.
+/// Returns the user-facing explanation for a member that is in the replicated state but not in Raft's membership.
 #[must_use]
 pub fn why_lost(name: &str) -> String {
-    format!("{name} joins just now, or was lost in a recovery: then `fairlead member remove {name}` frees its name")
+    format!("{name} is either still joining or was lost in a recovery; if it was lost, run `fairlead member remove \
+         {name}` to free its name")
 }
 
-/// Who joins, as the state will know it.
+/// Validates a join request and returns the member record to store. A retry with the same nonce gets the existing
+/// record.
 fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
     if let Some(known) = state.members().find(|member| member.name == join.name) {
         if !join.nonce.is_empty() && known.nonce == join.nonce {
             return Ok(known.clone());
         }
         return Err(ManageError::Refused(format!(
-            "a member is called {0:?} already, and this is not its data: if its disk is lost, remove it first (`fairlead member remove {0}`)",
+            "a member named {0:?} already exists, and this server does not have its data; if its disk was \
+                 lost, remove it first (`fairlead member remove {0}`)",
             join.name
         )));
     }
     let (in_force, supported) = (state.machine_version(), join.machine_version.max(1));
     if supported < in_force {
         return Err(ManageError::Refused(format!(
-            "the cluster executes machine version {in_force}, the program of {} up to {supported}: let it run the newer fairlead",
+            "the cluster uses machine version {in_force}, but {} supports only up to {supported}; upgrade \
+                 fairlead on that server",
             join.name
         )));
     }
     let port = join.peer_address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     let is_address = port.is_some() && Endpoint::from_shared(format!("http://{}", join.peer_address)).is_ok();
     if join.nonce.is_empty() || join.nonce.len() > 64 || !is_address {
-        return Err(ManageError::Refused("a member that joins needs a nonce and a peer address, host:port".into()));
+        return Err(ManageError::Refused("a join request requires a nonce of at most 64 bytes and a peer address in the form host:port".into()));
     }
     if let Some(other) = state.members().find(|member| member.peer_address == join.peer_address) {
-        return Err(ManageError::Refused(format!("{} is the peer address of {}", join.peer_address, other.name)));
+        return Err(ManageError::Refused(format!("{} is already the peer address of {}", join.peer_address, other.name)));
     }
     if state.members().count() >= MOST {
-        return Err(ManageError::Refused(format!("there are {MOST} members already")));
+        return Err(ManageError::Refused(format!("the cluster already has the maximum of {MOST} members")));
     }
     let id = free_id(state, member_id(&join.name), |round| member_id(&format!("{} {round}", join.name)));
     Ok(Member {

@@ -1,7 +1,7 @@
-//! Consensus: starting a member, proposing to whoever leads, linearizable reads on any member.
+//! Raft consensus: member startup, write proposals routed to the leader, and linearizable reads on any member.
 //!
-//! `types` and `network` speak openraft; `service` is the peer face; `propose` and `read` are what the rest of the server
-//! uses. With storage/ the only user of openraft.
+//! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `types` and `network`
+//! adapt openraft, and `service` implements the peer API. Only this module and `storage` depend on openraft.
 
 mod drained;
 pub mod fence;
@@ -44,19 +44,19 @@ use tonic::transport::Channel;
 use turning::Applying;
 use types::TypeConfig;
 
-/// openraft with our parameters.
+/// [`openraft::Raft`] with Fairlead's type parameters.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// A leader that no majority answered for so long leads nobody.
+/// A leader counts as active only if a quorum has acknowledged it within this time.
 const LED_WITHIN: Duration = Duration::from_secs(3);
-/// Time for a leader to hand over before it stops.
+/// How long a stopping leader waits for its leadership transfer to complete.
 const HAND_OVER: Duration = Duration::from_secs(1);
-/// A leader that no majority answered for so long is not said to lead.
+/// A member stops reporting itself as the leader after this long without a quorum acknowledgement.
 const DOUBT: Duration = Duration::from_secs(5);
-/// Time for storage to be closed after Raft has stopped.
+/// How long to wait for storage to close after Raft has stopped.
 const CLOSE: Duration = Duration::from_secs(5);
 
-/// This member's part in the cluster. Cheap to clone.
+/// Handle to this member's Raft node. Cheap to clone.
 #[derive(Clone)]
 pub struct Consensus {
     inner: Arc<Inner>,
@@ -73,19 +73,19 @@ struct Inner {
     snapshots: watch::Receiver<Arc<Snapshot>>,
     leader: watch::Receiver<Option<u64>>,
     rounds: Rounds,
-    /// Proposals under way.
+    /// Limits the number of proposals in flight.
     slots: Semaphore,
     forwarder: Forwarder,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
-    /// It lost its data and doesn't vote yet.
+    /// Set while this member is recovering lost data from its peers and must not vote.
     returning: Arc<AtomicBool>,
-    /// It was told not to lead.
+    /// Set while this member is drained and should not be the leader.
     drained: Arc<AtomicBool>,
     suspicion: Suspicion,
-    /// One change of the members at a time.
+    /// Serializes membership changes.
     managing: tokio::sync::Mutex<()>,
-    /// Traced changes of late.
+    /// Trace contexts of recently applied changes.
     traced: Arc<Traced>,
     held: Held,
     applying: Mutex<Applying>,
@@ -93,14 +93,14 @@ struct Inner {
     database: std::sync::Weak<crate::storage::Database>,
 }
 
-/// Raft as this member sees it.
+/// This member's view of the Raft state.
 #[derive(Clone, Debug)]
 pub struct RaftStatus {
-    /// This member.
+    /// This member's ID.
     pub id: u64,
-    /// Its name.
+    /// This member's name.
     pub name: String,
-    /// The leader, if one is known.
+    /// The leader's ID, if one is known.
     pub leader: Option<u64>,
     /// Current term.
     pub term: u64,
@@ -108,18 +108,18 @@ pub struct RaftStatus {
     pub applied_index: u64,
     /// Last index in the log.
     pub last_log_index: u64,
-    /// Voters.
+    /// IDs of the voters.
     pub voters: BTreeSet<u64>,
 }
 
 impl Consensus {
-    /// The newest published state of this member.
+    /// Returns this member's latest published state. It may be stale; [`Consensus::read`] is linearizable.
     #[must_use]
     pub fn local(&self) -> Arc<Snapshot> {
         self.inner.published.borrow().snapshot.clone()
     }
 
-    /// The newest published state with the term and the index of the log that it reflects.
+    /// Returns the latest published state, with the current term and the log index that the state reflects.
     #[must_use]
     pub fn position(&self) -> (Arc<Snapshot>, (u64, u64)) {
         let term = self.status().term;
@@ -127,7 +127,7 @@ impl Consensus {
         (published.snapshot.clone(), (term, published.index))
     }
 
-    /// Digests of the state at the newest index and at earlier ones that every member takes.
+    /// Returns `(index, digest)` pairs for the latest state and for recent checkpoint indices, which all members share.
     #[must_use]
     pub fn digests(&self) -> Vec<(u64, String)> {
         let published = self.inner.published.borrow().clone();
@@ -138,60 +138,65 @@ impl Consensus {
         digests
     }
 
-    /// Stops this member for good: its state is not what the others' is. It does not start again from this directory.
+    /// Fences this member because its state diverged from its peers'. It stops and cannot restart from this data
+    /// directory.
     pub fn fence(&self, index: u64, reason: &str) {
-        let why = format!("the state of this member at index {index} differs from the others': {reason}");
+        let why = format!("the state of this member diverged from its peers at index {index}: {reason}");
         if let Err(error) = fence::note(&self.inner.data_dir, &why) {
-            tracing::error!(%error, "the fence can't be noted");
+            tracing::error!(%error, "failed to write the fence marker");
         }
         self.inner.failure.send_replace(Some(why));
         self.inner.raft.runtime_config().elect(false);
     }
 
-    /// Every published state; the newest wins.
+    /// Subscribes to published states. A slow receiver sees only the latest one.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<Snapshot>> {
         self.inner.snapshots.clone()
     }
 
-    /// Which of the newest changes belong to a trace.
+    /// Returns the trace contexts of recently applied changes.
     #[must_use]
     pub fn traced(&self) -> &Traced {
         &self.inner.traced
     }
 
-    /// True if this member leads, as far as it knows.
+    /// Returns whether this member believes that it is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.inner.raft.is_leader()
     }
 
-    /// True if this member leads, and a majority answered it within this time: one that was left alone goes on believing it.
+    /// Returns whether this member is the leader and a quorum has acknowledged it in the last `within`.
+    ///
+    /// [`Consensus::is_leader`] alone is not enough: a partitioned leader still believes that it leads.
     #[must_use]
     pub fn is_followed(&self, within: Duration) -> bool {
         use openraft::Instant as _;
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // The only voter needs nobody's answer.
+        // A single voter is its own quorum.
         let alone = metrics.membership_config.membership().voter_ids().count() == 1;
         let answered = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < within);
         metrics.current_leader == Some(self.inner.id) && (alone || answered)
     }
 
-    /// True if a leader was heard lately, or this member leads and is followed. Raft remembers one that died until another is elected.
+    /// Returns whether a leader contacted this member recently, or this member leads and has a quorum.
+    ///
+    /// Raft's own leader ID does not show this: it names a dead leader until another is elected.
     #[must_use]
     pub fn is_led(&self) -> bool {
         self.inner.peers.is_led() || self.is_followed(LED_WITHIN)
     }
 
-    /// Who leads.
+    /// Subscribes to the current leader's ID.
     #[must_use]
     pub fn subscribe_leadership(&self) -> watch::Receiver<Option<u64>> {
         self.inner.leader.clone()
     }
 
-    /// Raft as this member sees it.
+    /// Returns this member's view of the Raft state.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
         use openraft::async_runtime::WatchReceiver as _;
@@ -207,13 +212,14 @@ impl Consensus {
         }
     }
 
-    /// This member lost its data and does not vote before it has it back.
+    /// Returns whether this member is recovering lost data from its peers. It does not vote until it has caught up.
     #[must_use]
     pub fn is_returning(&self) -> bool {
         self.inner.returning.load(Ordering::Acquire)
     }
 
-    /// Every member: as it told its addresses, or as the founding list has it.
+    /// Returns all members. One that has not registered in the replicated state yet has only its ID, name and peer
+    /// address.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         let told = self.local();
@@ -231,46 +237,46 @@ impl Consensus {
             .collect()
     }
 
-    /// A client of another member's peer face.
+    /// Returns a client for the peer API of member `id`.
     ///
     /// # Errors
-    /// No such member.
+    /// Fails if `id` is not a member.
     pub async fn peer(&self, id: u64) -> Result<PeerClient<Channel>, ReadError> {
         self.inner.peers.client(id).ok_or_else(|| ReadError::NoLeader(format!("member {id} is not in the cluster")))
     }
 
-    /// What every message to a peer starts with.
+    /// Returns the header for a request to member `to`.
     #[must_use]
     pub fn header(&self, to: u64) -> PeerHeader {
         self.inner.peers.header(to)
     }
 
-    /// What Raft says of itself, for people.
+    /// Returns a human-readable summary of openraft's metrics.
     #[must_use]
     pub fn describe_raft(&self) -> String {
         use openraft::async_runtime::WatchReceiver as _;
         self.inner.raft.metrics().borrow_watched().to_string()
     }
 
-    /// Writes of this member's clients that are not decided yet.
+    /// Returns the number of proposals from this member that are waiting for an outcome.
     #[must_use]
     pub fn proposals(&self) -> usize {
         propose::MAX_PROPOSALS.saturating_sub(self.inner.slots.available_permits())
     }
 
-    /// Bytes left on this member's disk, as far as that can be told.
+    /// Returns the free bytes on the data directory's file system, or `None` if they cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         space::free(&self.inner.data_dir).ok()
     }
 
-    /// Why storage or Raft stopped, if it did.
+    /// Returns the fatal failure that stopped this member, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         self.inner.failure.borrow().clone()
     }
 
-    /// Waits until storage or Raft stops unasked.
+    /// Waits for a fatal failure, such as a storage error, fencing or removal from the cluster, and returns its reason.
     pub async fn failed(&self) -> String {
         let mut failure = self.inner.failure.subscribe();
         let found = failure.wait_for(Option::is_some).await.ok().and_then(|failure| failure.clone());
@@ -280,7 +286,7 @@ impl Consensus {
         }
     }
 
-    /// Hands leadership over, if this member has it, and stops: storage is closed when this returns.
+    /// Transfers leadership if this member is the leader, stops Raft, and waits up to 5 s for storage to close.
     pub async fn shutdown(&self) {
         if let Some(heir) = self.heir().await
             && self.inner.raft.trigger().transfer_leader(heir).await.is_ok()
@@ -289,7 +295,7 @@ impl Consensus {
             let own = Some(self.inner.id);
             let handed = leader.wait_for(|leader| leader.is_some() && *leader != own);
             if tokio::time::timeout(HAND_OVER, handed).await.is_err() {
-                tracing::warn!("leadership was not taken over in time; the others elect");
+                tracing::warn!("leadership transfer timed out; the remaining members will hold an election");
             }
         }
         self.inner.cancel.cancel();
@@ -302,23 +308,26 @@ impl Consensus {
             }
         };
         if tokio::time::timeout(CLOSE, closed).await.is_err() {
-            tracing::warn!("storage is still in use");
+            tracing::warn!("storage is still open after Raft shut down");
         }
     }
 
-    /// Lets go of the oldest entries if the log takes more than so many bytes. openraft counts entries, and a few thousand large
-    /// ones fill a disk. To be called again and again: a snapshot may have to be made first.
+    /// Purges the oldest log entries if the log exceeds `max_bytes`.
+    ///
+    /// openraft limits only the number of entries, and a few thousand large ones can fill a disk. Call this
+    /// periodically: one call may only trigger the snapshot that the purge requires.
     pub async fn trim_log(&self, most: u64) {
         use openraft::async_runtime::WatchReceiver as _;
         let Some(through) = self.inner.log_size.surplus(most) else { return };
         let covered = self.inner.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
         let trigger = self.inner.raft.trigger();
-        // It fails if Raft has stopped, which is told elsewhere.
+        // This fails only if Raft has stopped, which is reported elsewhere.
         let _ = if covered < through { trigger.snapshot().await } else { trigger.purge_log(through).await };
     }
 
-    /// Who should lead after this member: of the other voters that answer, the one that has most of the log. `None` if
-    /// this member doesn't lead or there is nobody.
+    /// Chooses the next leader: the reachable, undrained voter with the most up-to-date log.
+    ///
+    /// Returns `None` if this member is not the leader or no other voter qualifies.
     async fn heir(&self) -> Option<u64> {
         use openraft::async_runtime::WatchReceiver as _;
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
@@ -330,14 +339,14 @@ impl Consensus {
         let others = voters.filter(|id| *id != self.inner.id && self.answers(*id, HAND_OVER));
         let mut others: Vec<u64> = others.collect();
         others.sort_by_key(|id| std::cmp::Reverse(log.get(id).copied().flatten()));
-        // One that was told not to lead would refuse, and an election take its time.
+        // A drained member would reject the transfer, forcing a slower election.
         let asked = others.iter().map(|id| async move { (*id, self.status_of(*id).await) });
         let asked = futures::future::join_all(asked).await;
         let willing = asked.iter().find(|(_, status)| status.as_ref().is_some_and(|status| !status.drained));
         willing.map(|(id, _)| *id)
     }
 
-    /// Whether a member has answered this one, which leads, within some time.
+    /// Returns whether member `id` has acknowledged this leader's heartbeats in the last `within`.
     fn answers(&self, id: u64, within: Duration) -> bool {
         use openraft::{Instant as _, async_runtime::WatchReceiver as _};
         if id == self.inner.id {

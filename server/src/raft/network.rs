@@ -1,5 +1,4 @@
-//! Raft's messages to other members, over the Peer service. What a message means is openraft's; how it is encoded is
-//! storage/codec's.
+//! openraft's network layer, implemented over the `Peer` gRPC service. [`codec`] defines the encodings.
 
 use crate::raft::peers::Peers;
 use crate::raft::types::{LogId, MemberAddress, TypeConfig, Vote};
@@ -23,14 +22,14 @@ use std::time::Duration;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::Channel;
 
-/// Pause before a member that could not be reached is dialled again.
+/// Delay before reconnecting to an unreachable member.
 const DIAL_AGAIN: std::time::Duration = std::time::Duration::from_millis(50);
-/// Bytes of one snapshot chunk.
+/// Size of one snapshot chunk in bytes.
 const CHUNK: usize = 1024 * 1024;
-/// Time without an answer to what was sent after which a replication stream is given up and opened anew.
+/// How long a replication stream may leave requests unanswered before it is closed and reopened.
 const STALLED: Duration = Duration::from_secs(2);
 
-/// Makes connections for openraft.
+/// Creates a [`PeerConnection`] for each member that openraft contacts.
 #[derive(Clone)]
 pub(crate) struct Network(pub(crate) Arc<Peers>);
 
@@ -42,7 +41,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     }
 }
 
-/// The way to one member.
+/// Sends Raft RPCs to one member.
 pub(crate) struct Link {
     target: u64,
     peers: Arc<Peers>,
@@ -66,7 +65,7 @@ fn faulty(why: &str) -> RpcError {
 
 impl Link {
     fn client(&self) -> Result<PeerClient<Channel>, RpcError> {
-        let unknown = || RPCError::Unreachable(Unreachable::from_string("no member of the cluster"));
+        let unknown = || RPCError::Unreachable(Unreachable::from_string("the target is not a member of the cluster"));
         self.peers.client(self.target).ok_or_else(unknown)
     }
 
@@ -74,7 +73,7 @@ impl Link {
         self.peers.header(self.target)
     }
 
-    /// Makes a call within openraft's time for it.
+    /// Runs an RPC under openraft's timeout and records whether the peer responded.
     async fn call<T>(
         &self,
         option: &RPCOption,
@@ -82,7 +81,7 @@ impl Link {
     ) -> Result<T, RpcError> {
         let Ok(answer) = tokio::time::timeout(option.soft_ttl(), call).await else {
             self.peers.unheard(self.target);
-            return Err(faulty("no answer in time"));
+            return Err(faulty("request timed out"));
         };
         self.peers.heard(self.target);
         answer.map(tonic::Response::into_inner).map_err(|status| {
@@ -104,7 +103,7 @@ impl Link {
 fn vote_response(answer: &wire::VoteResponse) -> Result<VoteResponse<TypeConfig>, RpcError> {
     let vote = answer.vote.as_ref().map(codec::to_vote);
     Ok(VoteResponse {
-        vote: vote.ok_or_else(|| faulty("an answer without a vote"))?,
+        vote: vote.ok_or_else(|| faulty("the vote response contains no vote"))?,
         vote_granted: answer.granted,
         last_log_id: answer.last_log_id.as_ref().map(codec::to_log_id),
     })
@@ -128,18 +127,18 @@ fn append_result(answer: &wire::AppendResponse) -> AppendResult {
         (Some(Wire::Success(_)), _) => Ok(Ok(None)),
         (Some(Wire::HigherVote(vote)), _) => Ok(Err(StreamAppendError::HigherVote(codec::to_vote(vote)))),
         (Some(Wire::Conflict(_)), Some(id)) => Ok(Err(StreamAppendError::Conflict(id))),
-        _ => Err(faulty("an append answer without a result")),
+        _ => Err(faulty("the append response contains no result")),
     }
 }
 
-/// Answers to a stream of requests; ends with an error if there are requests and no answers.
+/// The responses of a replication stream. Yields an error and ends if outstanding requests go unanswered.
 struct Answers {
     stream: tonic::Streaming<wire::AppendResponse>,
     sent: Arc<AtomicU64>,
     received: u64,
     peers: Arc<Peers>,
     target: u64,
-    /// Ends the requests.
+    /// Ends the request stream when dropped.
     _open: DropGuard,
 }
 
@@ -157,15 +156,15 @@ impl Answers {
                 Ok(Err(status)) => return Some((Err(broken(&status)), None)),
                 Err(_) if before > self.received => {
                     self.peers.unheard(self.target);
-                    return Some((Err(faulty("replication is not answered")), None));
+                    return Some((Err(faulty("the replication stream timed out")), None));
                 }
-                Err(_) => {} // Nothing was asked: idle.
+                Err(_) => {} // No request was outstanding, so the stream is just idle.
             }
         }
     }
 }
 
-/// A snapshot on its way: what comes first, its pieces, its checksum.
+/// Streams a snapshot as a metadata chunk, the data chunks and a final checksum chunk.
 struct Sending {
     first: Option<wire::SnapshotChunk>,
     snapshot: SnapshotFile,
@@ -174,7 +173,7 @@ struct Sending {
 }
 
 impl Sending {
-    /// The next chunk. One that can't be read ends the stream without a checksum, and the receiver refuses it.
+    /// Returns the next chunk. A read error ends the stream without a checksum, so the receiver rejects the snapshot.
     async fn next(mut self) -> Option<(wire::SnapshotChunk, Self)> {
         if let Some(first) = self.first.take() {
             return Some((first, self));
@@ -189,7 +188,7 @@ impl Sending {
         let piece = match read.await.map_err(std::io::Error::other).flatten() {
             Ok(piece) => piece,
             Err(error) => {
-                tracing::error!(%error, "a snapshot can't be read for sending");
+                tracing::error!(%error, "failed to read the snapshot being sent");
                 return None;
             }
         };
@@ -210,11 +209,11 @@ impl RaftNetworkV2<TypeConfig> for Link {
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         let one = futures::stream::iter([rpc]);
         let mut answers = self.stream_append(one, option).await?;
-        let answer = answers.next().await.ok_or_else(|| faulty("no answer"))?;
+        let answer = answers.next().await.ok_or_else(|| faulty("the append stream ended without a response"))?;
         Ok(answer?.into())
     }
 
-    /// Pipelined: requests are sent without waiting for answers, which come in their order.
+    /// Pipelines the requests: they are sent without waiting for responses, which arrive in order.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -228,8 +227,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let mut client = self.client()?;
             let sent = Arc::new(AtomicU64::new(0));
             let count = sent.clone();
-            // Whoever gives this stream up opens another one, from the same source: HTTP, which may hold the old one for a
-            // while, must not take from it any more, nor wait for it.
+            // When openraft abandons this stream, it opens another that reads from the same source. The HTTP/2 layer
+            // may hold the old stream for a while, so stop it from consuming or waiting on that source.
             let ended = CancellationToken::new();
             let open = ended.clone().drop_guard();
             let requests = input.map(move |rpc| {
@@ -240,8 +239,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let stream = match self.call(&option, client.append(requests)).await {
                 Ok(stream) => stream,
                 Err(error) => {
-                    // openraft backs off within the stream's requests only: without a pause here, a member that is
-                    // down would be dialled thousands of times a second.
+                    // openraft backs off only inside the request stream. Without this delay, a member that is down
+                    // would be dialled thousands of times per second.
                     tokio::time::sleep(DIAL_AGAIN).await;
                     return Err(error);
                 }
@@ -295,7 +294,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             answer = self.call(&option, client.install_snapshot(chunks)) => answer?,
         };
         let vote = answer.vote.as_ref().map(codec::to_vote);
-        let vote = vote.ok_or_else(|| NetworkError::from_string("an answer without a vote"));
+        let vote = vote.ok_or_else(|| NetworkError::from_string("the snapshot response contains no vote"));
         Ok(SnapshotResponse::new(vote.map_err(StreamingError::Network)?))
     }
 

@@ -1,6 +1,6 @@
-//! Connections to the other members, and the header by which members know each other.
+//! Connections to the other members, and validation of the header on peer requests.
 //!
-//! INVARIANT: a message of another cluster, or for another member, is refused on both sides.
+//! Invariant: a request from another cluster, or addressed to another member, is rejected.
 
 use crate::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::pki::Identity;
@@ -18,29 +18,30 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
 const CONNECT_WITHIN: Duration = Duration::from_millis(500);
-/// A silent connection is tried after this time, and given up after as much again: whoever stands between two members may have
-/// forgotten it, and reads and writes that this member hands on would wait for as long.
+/// HTTP/2 keepalive interval and timeout. A middlebox may drop an idle connection silently, which would otherwise stall
+/// forwarded reads and writes.
 const KEEPALIVE: Duration = Duration::from_secs(2);
-/// Unanswered messages in a row after which a connection is made anew: TCP alone may take minutes to notice that a
-/// broken network is whole again.
+/// Number of consecutive timeouts after which a connection is recreated. TCP alone may take minutes to recover after a
+/// partition heals.
 const UNHEARD: u32 = 5;
-/// Milliseconds after which a leader that is not heard doesn't count: some times that of an election.
+/// How long a leader counts as active after its last message, in milliseconds. Several election timeouts long.
 const LED_FOR_MS: u64 = 3_000;
-/// What a member that was removed is told.
+/// Error returned to a removed member. Peers compare this text exactly, so it must stay the same across versions.
 pub(crate) const REMOVED: &str =
     "this member was removed from the cluster and can't come back: stop it, and remove its data directory";
 
-/// The members, this one included: first those of the founding list or of the answer to joining, later those that Raft
-/// knows. Connected when first used.
+/// The cluster's members, including this one, with a lazily opened connection to each.
+///
+/// The set comes from `--initial-cluster` or the join response at first, and then follows Raft's membership.
 pub(crate) struct Peers {
     own: u64,
     fingerprint: String,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     transport: Transport,
-    /// Another member says that this one was removed.
+    /// Set when another member reports that this one was removed.
     removed: watch::Sender<bool>,
     begun: Instant,
-    /// When a leader of these was last heard, milliseconds after the beginning; 0 = never.
+    /// Time of the last contact with a known leader, in milliseconds since `created_at`; 0 means never.
     led_at: AtomicU64,
 }
 
@@ -51,14 +52,14 @@ struct Peer {
     unheard: AtomicU32,
 }
 
-/// What members of a founding list know each other by.
+/// Derives the cluster fingerprint, which peer requests must carry, from the canonical initial cluster string.
 pub(crate) fn fingerprint(founding: &str) -> String {
     let hash = Sha256::digest(founding.as_bytes());
     hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Peers {
-    /// Must be called within a runtime.
+    /// Creates the peer set. Must be called within a Tokio runtime.
     pub(crate) fn new(
         own: u64,
         (fingerprint, transport): (String, &Transport),
@@ -78,13 +79,13 @@ impl Peers {
         Ok(made)
     }
 
-    /// Takes over who belongs to the cluster; connections to those who stay are kept.
+    /// Replaces the set of members, retaining the connections to unchanged ones.
     pub(crate) fn set(&self, members: BTreeMap<u64, MemberAddress>) -> Result<(), tonic::transport::Error> {
         let mut peers = self.write();
         let (mut next, mut unusable) = (BTreeMap::new(), None);
         for (id, address) in members {
             let known = peers.get(&id).filter(|peer| peer.address == address).cloned();
-            // One that can't be used must not keep the others from being known.
+            // One invalid address must not prevent the other members from being updated.
             match known.map_or_else(|| self.peer(address).map(Arc::new), Ok) {
                 Ok(peer) => drop(next.insert(id, peer)),
                 Err(error) => unusable = Some(error),
@@ -119,7 +120,7 @@ impl Peers {
         self.read().get(&id).cloned()
     }
 
-    /// By which members know each other's messages.
+    /// Returns the cluster fingerprint that peer requests must carry.
     pub(crate) fn fingerprint(&self) -> &str {
         &self.fingerprint
     }
@@ -128,19 +129,19 @@ impl Peers {
         self.read().iter().map(|(id, peer)| (*id, peer.address.clone())).collect()
     }
 
-    /// Ids of the other members.
+    /// Returns the IDs of the other members.
     pub(crate) fn others(&self) -> Vec<u64> {
         self.read().keys().copied().filter(|id| *id != self.own).collect()
     }
 
-    /// Notes what an answer says of this member itself.
+    /// Marks this member as removed if a peer's error reports that.
     pub(crate) fn heed(&self, status: &tonic::Status) {
         if status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED {
             self.removed.send_replace(true);
         }
     }
 
-    /// Hears when another member says that this one was removed.
+    /// Subscribes to a flag that is set when a peer reports that this member was removed.
     pub(crate) fn subscribe_removed(&self) -> watch::Receiver<bool> {
         self.removed.subscribe()
     }
@@ -152,14 +153,14 @@ impl Peers {
         Some(client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
     }
 
-    /// A member answered.
+    /// Records a response from member `id`, resetting its timeout count.
     pub(crate) fn heard(&self, id: u64) {
         if let Some(peer) = self.get(id) {
             peer.unheard.store(0, Ordering::Relaxed);
         }
     }
 
-    /// A member did not answer in time.
+    /// Records a timeout for member `id`, and recreates its connection after [`MAX_CONSECUTIVE_TIMEOUTS`].
     pub(crate) fn unheard(&self, id: u64) {
         let Some(peer) = self.get(id) else {
             return;
@@ -168,7 +169,7 @@ impl Peers {
             peer.unheard.store(0, Ordering::Relaxed);
             let mut channel = peer.channel.lock().unwrap_or_else(PoisonError::into_inner);
             *channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
-            tracing::debug!(peer = peer.address.name, "silent; its connection is made anew");
+            tracing::debug!(peer = peer.address.name, "peer is unresponsive; reconnecting");
         }
     }
 
@@ -181,54 +182,54 @@ impl Peers {
         }
     }
 
-    /// A message of a leader was taken; or this member leads itself, and a majority follows.
+    /// Records contact with leader `from`, if it is a known member. A leader with a quorum passes its own ID.
     pub(crate) fn note_leader(&self, from: u64) {
         if self.read().contains_key(&from) {
             self.led_at.store(self.elapsed_ms(), Ordering::Relaxed);
         }
     }
 
-    /// A leader that this member knows was heard lately.
+    /// Returns whether a known leader made contact within [`LEADER_CONTACT_WINDOW_MS`].
     pub(crate) fn is_led(&self) -> bool {
         let at = self.led_at.load(Ordering::Relaxed);
         at != 0 && self.elapsed_ms().saturating_sub(at) < LED_FOR_MS
     }
 
-    /// Never 0.
+    /// Returns the milliseconds since `created_at` plus one, so that the result is never 0.
     fn elapsed_ms(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1
     }
 
-    /// What is wrong with a message's header, if anything: also if it is not of the member whose certificate was shown.
+    /// Validates the cluster, recipient and sender of a peer request. The sender must match the caller's certificate.
     pub(crate) fn check(&self, caller: &Identity, header: Option<&PeerHeader>) -> Result<(), tonic::Status> {
         let Some(header) = header else {
-            return Err(tonic::Status::invalid_argument("a peer message needs a header"));
+            return Err(tonic::Status::invalid_argument("the peer request has no header"));
         };
         let refuse = |what: &str| {
-            tracing::warn!(from = header.from, to = header.to, "a peer's message is refused: {what}");
+            tracing::warn!(from = header.from, to = header.to, "rejected a peer request: {what}");
             Err(tonic::Status::failed_precondition(what))
         };
         if header.cluster_id != self.fingerprint {
-            return refuse("the sender is of another cluster, or has another --initial-cluster than this member");
+            return refuse("the sender belongs to another cluster or has a different --initial-cluster");
         }
         if header.to != self.own {
-            return refuse("the message is for another member: two addresses are mixed up");
+            return refuse("the request is addressed to another member; check the peer addresses");
         }
         let Some(sender) = self.get(header.from) else {
-            // Its log may be older than the sender's membership, and comes from nobody else: a member that is led by one
-            // whom it knows needs no stranger.
+            // The sender may have joined after this member's log ends and be the only source of newer entries. Accept
+            // it, unless a known leader is already replicating to this member.
             let is_member = matches!(caller, Identity::Unsecured | Identity::Member(_));
-            return if is_member && !self.is_led() { Ok(()) } else { refuse("the sender is no member of the cluster") };
+            return if is_member && !self.is_led() { Ok(()) } else { refuse("the sender is not a member of the cluster") };
         };
         match caller {
             Identity::Unsecured => Ok(()),
             Identity::Member(name) if *name == sender.address.name => Ok(()),
-            _ => refuse("the sender shows another member's certificate"),
+            _ => refuse("the sender's certificate belongs to another member"),
         }
     }
 }
 
-/// True if it is certain that a request was never sent: there was no connection to send it on.
+/// Returns whether a request was definitely never sent because no connection could be established.
 pub(crate) fn never_sent(status: &tonic::Status) -> bool {
     let mut cause = std::error::Error::source(status);
     while let Some(error) = cause {
@@ -249,19 +250,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_not_led_listens_to_members_that_it_does_not_know_yet() {
+    async fn accepts_unknown_members_only_without_leader() {
         let address = |name: &str| MemberAddress { name: name.into(), peer_address: "127.0.0.1:1".into() };
         let known = BTreeMap::from([(1, address("n1")), (2, address("n2"))]);
         let peers = Peers::new(1, ("f".into(), &Transport::plain()), known).unwrap();
         let member = |name: &str| Identity::Member(name.into());
         let takes = |who: &Identity, from: u64| peers.check(who, Some(&header(from))).is_ok();
-        // Nobody leads it: its log is old, or empty, and what is new comes from whoever leads now.
+        // Without a leader, the log may be empty or outdated, and the current leader may be an unknown member.
         assert!(takes(&member("n9"), 9) && takes(&Identity::Unsecured, 9));
         for who in [Identity::Anonymous, Identity::Node("n9".into())] {
             assert!(!takes(&who, 9), "{who}");
         }
-        assert!(!takes(&member("n9"), 2), "known by another name");
-        // One that it doesn't know proves nothing by talking.
+        assert!(!takes(&member("n9"), 2), "the certificate name must match the member's name");
+        // Contact from an unknown member does not count as leader contact.
         peers.note_leader(9);
         assert!(takes(&member("n9"), 9));
         peers.note_leader(2);

@@ -1,8 +1,9 @@
-//! Proposing: to Raft if this member leads, else to the leader. An unknown outcome is a type of its own.
+//! Write proposals. They go to the local Raft node on the leader and are forwarded from other members. [`ProposeError`]
+//! distinguishes a definite failure from an unknown outcome.
 //!
-//! INVARIANT: an entry is handed on a second time only if it is certain that nobody appended it the first time:
-//! it was never sent, or the member it was handed to refused it (openraft's `ForwardToLeader` comes before the append;
-//! an entry that was appended and then lost is `LogEntryDiscarded`, of unknown outcome).
+//! Invariant: an entry is retried only if it was definitely not appended: it was never sent, or the receiver rejected
+//! it. openraft returns `ForwardToLeader` before appending. An entry that was appended and then lost gives
+//! `LogEntryDiscarded`, which is an unknown outcome.
 
 use crate::raft::Consensus;
 use crate::raft::types::{Logged, TypeConfig};
@@ -10,39 +11,43 @@ use fairlead_proto::internal::v1::{Entry, Outcome};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::trace;
 use futures::{Stream, StreamExt as _};
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
-/// Proposals of this member under way at once; more are refused.
+/// Maximum number of proposals in flight on this member. Further proposals are rejected.
 pub(crate) const MAX_PROPOSALS: usize = 4_096;
-/// Time for all of it: finding a leader, being decided, being applied here.
+/// Total time allowed to find a leader, commit the entry and apply it on this member.
 pub(crate) const DECIDED_WITHIN: Duration = Duration::from_secs(5);
 const NO_QUORUM: &str = "no quorum confirmed the write within 5 s";
-/// First and longest pause before a member is asked again, unless another leads meanwhile. It doubles: one that was just elected
-/// refuses until a quorum has answered it, which is soon, and no change of leadership tells of that.
+/// Initial and maximum delay between retries. The delay doubles each time, and a leader change cuts it short.
+///
+/// It starts small because a new leader rejects writes until a quorum has acknowledged it, which happens quickly and is
+/// not signalled by a leader change.
 const LOOK_AGAIN: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 
-/// An outcome with the index of its entry.
+/// An entry's outcome and log index, or the reason why there is no outcome.
 pub(crate) type Committed = Result<(Outcome, u64), ProposeError>;
 
-/// Why there is no outcome.
+/// Error returned when a proposal produces no outcome.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// It is certain that nothing was proposed.
+    /// The entry was definitely not proposed, so a retry is safe.
     #[error("not proposed: {0}")]
     NotProposed(String),
-    /// It may or may not be, or become, executed.
+    /// The entry may have been executed, or may still be.
     #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 
 impl Consensus {
-    /// Proposes an entry and waits until it is applied on this member, so that its caller reads its own write.
+    /// Proposes an entry and waits until this member has applied it, so that the caller reads its own write.
+    ///
+    /// A follower that lags by more than a second returns the outcome before applying the entry.
     ///
     /// # Errors
-    /// [`ProposeError`].
+    /// See [`ProposeError`].
     pub fn propose(&self, mut entry: Entry) -> impl Future<Output = Result<Outcome, ProposeError>> + Send {
         let mut span = tracing::Span::none();
         if trace::is_within() {
@@ -54,8 +59,8 @@ impl Consensus {
     }
 
     async fn decide(&self, logged: Logged) -> Result<Outcome, ProposeError> {
-        let Ok(_slot) = self.inner.slots.try_acquire() else {
-            let why = "too many requests: this server has as many writes under way as it takes";
+        let Ok(_permit) = self.inner.slots.try_acquire() else {
+            let why = "too many requests: this server has reached its limit of in-flight writes";
             return Err(ProposeError::NotProposed(why.into()));
         };
         let until = Instant::now() + DECIDED_WITHIN;
@@ -93,10 +98,10 @@ impl Consensus {
         }
     }
 
-    /// Proposes here only. What is answered is applied here.
+    /// Proposes to the local Raft node without forwarding. On success, this member has applied the entry.
     async fn propose_here(&self, logged: Logged) -> Result<Outcome, ProposeError> {
         if !logged.is_known() {
-            return Err(ProposeError::NotProposed("an entry needs a command".into()));
+            return Err(ProposeError::NotProposed("the entry has no command".into()));
         }
         let span = commit_span(&logged);
         let write = self.inner.raft.client_write(logged).instrument(span);
@@ -108,8 +113,8 @@ impl Consensus {
         }
     }
 
-    /// Proposes entries of known commands here, in their order: what the leader does for the others. There is a result
-    /// for each, with its index.
+    /// Proposes forwarded entries to the local Raft node in order, and yields one result for each. The caller must have
+    /// checked that every command is known.
     pub(crate) async fn propose_many_here(&self, entries: Vec<Logged>) -> impl Stream<Item = Committed> + use<> {
         let until = Instant::now() + DECIDED_WITHIN;
         let spans: Vec<_> = entries.iter().map(commit_span).collect();
@@ -126,8 +131,10 @@ impl Consensus {
     }
 }
 
-/// The results of a batch, one for each span. What isn't decided in time, or never, is unknown for all that follow too:
-/// a late result would be taken for the next one's, and openraft's stream panics when asked again after its end.
+/// Yields one result per span, in order.
+///
+/// After a timeout or the end of `results`, all remaining results are unknown. A late result would otherwise be
+/// attributed to the next entry, and openraft's stream panics if it is polled after its end.
 fn in_order(
     spans: Vec<tracing::Span>,
     results: Result<impl Stream<Item = Committed> + Unpin, ProposeError>,
@@ -147,7 +154,7 @@ fn in_order(
     })
 }
 
-/// Span of an entry's way through the log, on the leader.
+/// Returns the span that covers an entry's replication and commit on the leader.
 fn commit_span(logged: &Logged) -> tracing::Span {
     let parent = logged.traceparent();
     if parent.is_empty() || !trace::is_on() {
@@ -156,11 +163,16 @@ fn commit_span(logged: &Logged) -> tracing::Span {
     trace::child(tracing::info_span!(target: trace::TARGET, parent: None, "raft.commit"), &parent)
 }
 
-/// Only a refusal to append proves that nothing was proposed.
+/// Classifies a write error. Only `ForwardToLeader` proves that the entry was not appended.
 fn undecided(error: &ClientWriteError<TypeConfig>) -> ProposeError {
     match error {
         ClientWriteError::ForwardToLeader(forward) => {
-            ProposeError::NotProposed(format!("this member does not lead: {:?}", forward.reason))
+            let reason = match forward.reason {
+                ForwardReason::NotLeader => "this member is not the leader",
+                ForwardReason::LeadershipTransfer => "leadership is being transferred to another member",
+                ForwardReason::LeaseExpired => "no quorum has acknowledged the leader recently",
+            };
+            ProposeError::NotProposed(reason.into())
         }
         other => ProposeError::Unknown(other.to_string()),
     }
@@ -177,7 +189,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_result_that_comes_late_is_nobody_elses() {
+    async fn late_result_is_not_attributed_to_next_entry() {
         let (decide, results) = mpsc::unbounded_channel();
         let until = Instant::now() + DECIDED_WITHIN;
         let spans = vec![tracing::Span::none(); 3];
@@ -186,14 +198,14 @@ mod tests {
         assert_eq!(answers.next().await, Some(outcome(7)));
         let unknown = Some(Err(ProposeError::Unknown(NO_QUORUM.into())));
         assert_eq!(answers.next().await, unknown);
-        let _gone = decide.send(outcome(8)); // The second one's.
+        let _ignored = decide.send(outcome(8)); // The second entry's result, arriving too late.
         assert_eq!(answers.next().await, unknown);
         assert_eq!(answers.next().await, None);
     }
 
     #[tokio::test]
-    async fn a_batch_whose_raft_stops_is_unknown_to_its_end() {
-        // Panics if it is asked after its end, as openraft's does.
+    async fn remaining_results_are_unknown_after_raft_stops() {
+        // Like openraft's stream, this one panics if it is polled after its end.
         let ends = futures::stream::unfold(Some(1), |state| async move { Some((outcome(state?), None)) });
         let spans = vec![tracing::Span::none(); 4];
         let until = Instant::now() + DECIDED_WITHIN;

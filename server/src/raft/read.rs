@@ -1,7 +1,9 @@
-//! Linearizable reads on any member: ReadIndex rounds, shared by those already waiting and never joined once sent.
+//! Linearizable reads on any member, using batched ReadIndex rounds.
 //!
-//! INVARIANT: a round that answers a reader began after the reader came, and its index was confirmed by a quorum in
-//! that time. What is read is at least as new as the index.
+//! Readers that are already queued share one round. A reader never joins a round that has started.
+//!
+//! Invariant: the round that serves a reader started after the reader arrived, and a quorum confirmed its index during
+//! the round. The returned state is at least as new as that index.
 
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
@@ -13,37 +15,37 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Time for a read, an election in between included.
+/// Timeout for a read, including any election that it has to wait for.
 const READ_WITHIN: Duration = Duration::from_secs(3);
-/// Time for one attempt of a round.
+/// Timeout for one attempt within a round.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(1);
-/// Pause between two attempts of a round.
+/// Delay between attempts within a round.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// Readers that may wait for a round.
+/// Maximum number of readers waiting for the next round.
 const WAITING: usize = 65_536;
 
-/// Why a read could not be confirmed.
+/// Error returned when a linearizable read fails.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody leads, or the leader reaches no quorum.
+    /// There is no leader, or the leader cannot reach a quorum.
     #[error("no quorum: {0}")]
     NoLeader(String),
-    /// A quorum confirmed the read, and this member has not applied that much yet.
-    #[error("this member lags behind the others: it has applied log entry {applied} of {index}; ask another one")]
+    /// A quorum confirmed the read index, but this member did not apply it in time.
+    #[error("this member is lagging: it has applied log entry {applied} of {index}; try another member")]
     Behind {
-        /// Last entry applied here.
+        /// Last index that this member applied.
         applied: u64,
-        /// What it takes.
+        /// Index that the read requires.
         index: u64,
     },
-    /// This member is stopping or overloaded.
-    #[error("not served: {0}")]
+    /// This member is shutting down or overloaded, or did not reach the requested revision in time.
+    #[error("read rejected: {0}")]
     Refused(String),
 }
 
 pub(crate) type Waiter = oneshot::Sender<Result<u64, ReadError>>;
 
-/// Where readers queue for the next round.
+/// Queue of readers waiting for the next ReadIndex round.
 #[derive(Clone)]
 pub(crate) struct Rounds {
     waiters: mpsc::Sender<Waiter>,
@@ -57,26 +59,26 @@ impl Rounds {
 }
 
 impl Consensus {
-    /// A state that reflects every write acknowledged before this call.
+    /// Returns a state that reflects every write acknowledged before this call.
     ///
     /// # Errors
-    /// [`ReadError`], within 3 s.
+    /// Returns a [`ReadError`] after at most 3 s.
     pub async fn read(&self) -> Result<Arc<Snapshot>, ReadError> {
         self.read_at_least(0).await
     }
 
-    /// As [`Consensus::read`], in a time of the caller's.
+    /// Like [`Consensus::read`], with `within` as the timeout.
     ///
     /// # Errors
-    /// [`ReadError`].
+    /// See [`ReadError`].
     pub async fn read_within(&self, within: Duration) -> Result<Arc<Snapshot>, ReadError> {
         self.read_until(Instant::now() + within, 0).await
     }
 
-    /// As [`Consensus::read`], and at least as new as a revision that the caller has seen.
+    /// Like [`Consensus::read`], but also waits until the state has reached `revision`.
     ///
     /// # Errors
-    /// [`ReadError`], within 3 s.
+    /// Returns a [`ReadError`] after at most 3 s.
     pub async fn read_at_least(&self, revision: u64) -> Result<Arc<Snapshot>, ReadError> {
         self.read_until(Instant::now() + READ_WITHIN, revision).await
     }
@@ -101,11 +103,11 @@ impl Consensus {
         let reached = published.wait_for(|published| published.snapshot.state.revision() >= revision);
         match timeout_at(until, reached).await {
             Ok(Ok(published)) => Ok(published.snapshot.clone()),
-            _ => Err(ReadError::Refused(format!("revision {revision} is not reached yet"))),
+            _ => Err(ReadError::Refused(format!("revision {revision} has not been reached yet"))),
         }
     }
 
-    /// An index that a quorum confirmed after this call, if this member leads.
+    /// Returns a read index that a quorum confirmed after this call. The leader uses it to serve followers' reads.
     pub(crate) async fn confirmed_index(&self) -> Result<u64, ReadError> {
         self.read_index(Instant::now() + READ_WITHIN).await
     }
@@ -116,12 +118,12 @@ impl Consensus {
         queued.map_err(|_| ReadError::Refused("too many reads are waiting".into()))?;
         match timeout_at(until, answer).await {
             Ok(Ok(index)) => index,
-            Ok(Err(_)) => Err(ReadError::Refused("this member is stopping".into())),
+            Ok(Err(_)) => Err(ReadError::Refused("this member is shutting down".into())),
             Err(_) => Err(ReadError::NoLeader("no leader confirmed the read in time".into())),
         }
     }
 
-    /// Answers readers until this member stops.
+    /// Serves queued readers until this member shuts down.
     pub(crate) async fn run_rounds(self, queue: mpsc::Receiver<Waiter>) {
         tokio::select! {
             () = self.inner.cancel.cancelled() => {}
@@ -159,7 +161,7 @@ impl Consensus {
 
     async fn index_there(&self, leader: u64) -> Result<u64, String> {
         let peer = self.inner.peers.client(leader);
-        let mut peer = peer.ok_or("the leader is not in --initial-cluster")?;
+        let mut peer = peer.ok_or("the leader's address is not known to this member")?;
         let request = ReadIndexRequest { header: Some(self.header(leader)) };
         let answer = peer.read_index(request).await;
         let answer = answer.map_err(|status| status.message().to_owned())?;
@@ -167,7 +169,7 @@ impl Consensus {
     }
 }
 
-/// Runs rounds, one at a time: whoever comes while one is under way waits for the next.
+/// Runs one round at a time. Readers that arrive during a round wait for the next one.
 async fn rounds<F: Future<Output = Result<u64, ReadError>>>(mut queue: mpsc::Receiver<Waiter>, round: impl Fn() -> F) {
     let mut waiters = Vec::new();
     while queue.recv_many(&mut waiters, WAITING).await > 0 {
@@ -177,7 +179,7 @@ async fn rounds<F: Future<Output = Result<u64, ReadError>>>(mut queue: mpsc::Rec
             let _ = timeout(Duration::ZERO, queue.recv_many(&mut waiters, WAITING)).await;
         }
         for waiter in waiters.drain(..) {
-            // A reader that gave up is no reason not to answer the others.
+            // The reader may have been cancelled; the others still need the result.
             let _ = waiter.send(answer.clone());
         }
     }
@@ -189,11 +191,11 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_after_a_round_was_sent_gets_the_next_one() {
+    async fn reader_never_joins_round_in_progress() {
         let (to, queue) = mpsc::channel(16);
         let began = Arc::new(AtomicU64::new(0));
         let count = began.clone();
-        // A round's answer is its number: what it can have seen is what was there when it began.
+        // Each round returns its sequence number, which shows when it started relative to each reader.
         tokio::spawn(rounds(queue, move || {
             let number = count.fetch_add(1, Ordering::SeqCst) + 1;
             async move {
@@ -212,9 +214,9 @@ mod tests {
         let mut shared = std::collections::BTreeMap::new();
         for (before, answer) in readers {
             let number = answer.await.unwrap().unwrap();
-            assert!(number > before, "round {number} had begun before the reader came");
+            assert!(number > before, "round {number} started before the reader arrived");
             *shared.entry(number).or_insert(0) += 1;
         }
-        assert!(shared.values().any(|count| *count > 1), "those who wait share a round: {shared:?}");
+        assert!(shared.values().any(|count| *count > 1), "queued readers should share a round: {shared:?}");
     }
 }

@@ -1,12 +1,12 @@
-//! The return of a member that lost its data: a known member whose directory is empty.
+//! Rejoining after data loss: an initial member starts with an empty data directory although the cluster knows it.
 //!
-//! An empty directory alone doesn't tell it from a new member: it is new only if, with itself, a majority says that it
-//! does not know it. Whoever could have been asked to found the cluster in vain is asked again, for as long as it takes.
+//! An empty directory alone does not distinguish that case from a first start. The member is new only if a majority,
+//! counting itself, does not know it. It polls its peers until that is settled, however long it takes.
 //!
-//! It has forgotten what it voted for and what it acknowledged, and either may have been decisive. So, before it takes
-//! part, it hears from so many others that every quorum it may have completed is among them, and keeps to their highest
-//! vote: no older leader can count on it. It is then fed like any follower, but neither votes nor stands for election
-//! before it holds everything that was committed when it came back. Until then the cluster lives without its vote.
+//! A rejoining member has lost its votes and acknowledgements, and either may have completed a quorum. Before it starts
+//! Raft, it therefore queries enough peers to intersect every such quorum and adopts their highest vote, so that no
+//! older leader can count on it. It then replicates like any follower, but neither votes nor campaigns until it holds
+//! everything that was committed when it returned. Until then the cluster runs without its vote.
 
 use crate::raft::peers::Peers;
 use crate::raft::start::StartError;
@@ -21,18 +21,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Time for another member to say what it remembers.
+/// Timeout for a `Recall` request, which returns a peer's vote and whether it knows this member.
 const RECALL_WITHIN: Duration = Duration::from_secs(1);
-/// Pause between two rounds of asking.
+/// Delay between rounds of peer queries.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// Rounds between two words to the operator.
+/// Number of query rounds between warnings in the log.
 const SAY_AGAIN: u32 = 25;
 
-/// Finds out whether this member, which has no data, had some; if so, prepares its return: notes it durably and keeps to
-/// the others' highest vote. Waits for as long as too few others can be asked.
+/// Detects whether a member with empty storage has lost its data. If so, durably marks it as rejoining and saves its
+/// peers' highest vote. Waits until enough peers respond.
 ///
 /// # Errors
-/// Storage's.
+/// Fails if a storage write fails, or if the voters no longer match `--initial-cluster`.
 pub(super) async fn prepare(
     storage: &mut Storage,
     peers: &Arc<Peers>,
@@ -47,13 +47,14 @@ pub(super) async fn prepare(
     let founders: BTreeSet<u64> = peers.members().keys().copied().collect();
     if ask(peers).await.iter().any(|(_, answer)| is_other(answer, &founders)) {
         return Err(StartError::Founding(format!(
-            "this member lost its data, and others vote than those of --initial-cluster: who could say what it voted for is not known here; remove it (`fairlead member remove {}`) and let it --join anew",
+            "this member lost its data and cannot rejoin safely, because the voters no longer match \
+                 --initial-cluster; remove it (`fairlead member remove {}`) and start it with --join",
             config.name
         )));
     }
     let failed = |error: std::io::Error| StartError::Raft(error.to_string());
     storage.set_returning().await.map_err(failed)?;
-    // An election that this member took part in before its loss is over after this time.
+    // Wait out any election in which this member voted before it lost its data.
     tokio::time::sleep(Duration::from_millis(config.election_ms.1 * 2)).await;
     let vote = highest_vote(peers, config.initial_cluster.len()).await;
     if let Some(vote) = vote {
@@ -62,13 +63,15 @@ pub(super) async fn prepare(
     Ok(())
 }
 
-/// The voters are not the founders any more.
+/// Returns whether a peer reports a voter set that differs from the initial members.
 fn is_other(answer: &RecallResponse, founders: &BTreeSet<u64>) -> bool {
     !answer.voters.is_empty() && answer.voters.iter().copied().collect::<BTreeSet<u64>>() != *founders
 }
 
-/// Whether this member, which has no data, never had any. Waits until a majority, itself included, has said so or
-/// somebody knows it: members that are away may remember what it acknowledged.
+/// Returns whether this member, whose storage is empty, is starting for the first time.
+///
+/// Waits until a peer recognizes it or a majority, counting itself, does not. Fewer responses are not enough, because
+/// an unreachable peer may hold entries that this member acknowledged.
 async fn is_new(peers: &Arc<Peers>, members: usize) -> bool {
     let quorum = members / 2 + 1;
     for round in 0_u32.. {
@@ -81,7 +84,9 @@ async fn is_new(peers: &Arc<Peers>, members: usize) -> bool {
         }
         if round % SAY_AGAIN == SAY_AGAIN - 1 {
             tracing::warn!(
-                "the data directory is empty: this member waits for {} of the other members, to learn whether it is new or has lost its data; {} answer: are they running, with the same --initial-cluster?",
+                "the data directory is empty; waiting for {} of the other members to confirm whether this \
+                     member is new or lost its data ({} responded); check that they are running with the same \
+                     --initial-cluster",
                 quorum - 1,
                 answers.len()
             );
@@ -91,7 +96,7 @@ async fn is_new(peers: &Arc<Peers>, members: usize) -> bool {
     true
 }
 
-/// The highest vote of so many others that no quorum with this member is without one of them.
+/// Returns the highest vote among enough peers to intersect every quorum that includes this member.
 async fn highest_vote(peers: &Arc<Peers>, members: usize) -> Option<Vote> {
     let quorum = members / 2 + 1;
     let enough = members - quorum + 1;
@@ -107,7 +112,8 @@ async fn highest_vote(peers: &Arc<Peers>, members: usize) -> Option<Vote> {
         }
         if round % SAY_AGAIN == 0 {
             tracing::warn!(
-                "this member is known to the cluster but its data directory is empty; it waits for {enough} of the other members, to get its data back from them: {} are reached",
+                "this member is known to the cluster but its data directory is empty; waiting for {enough} of \
+                     the other members before recovering its data ({} responded)",
                 votes.len()
             );
         }
@@ -117,7 +123,7 @@ async fn highest_vote(peers: &Arc<Peers>, members: usize) -> Option<Vote> {
     votes.reduce(|one, other| if other > one { other } else { one })
 }
 
-/// What the others remember, of those that answer.
+/// Sends a `Recall` request to every other member and returns the successful responses.
 pub(super) async fn ask(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
     let one = |id: u64| {
         let peers = peers.clone();
@@ -135,9 +141,9 @@ pub(super) async fn ask(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
 }
 
 impl Consensus {
-    /// Waits until this member holds all that was committed when it came back; then it votes again.
+    /// Waits until this member holds everything that was committed when it returned, then lets it vote again.
     pub(super) async fn come_back(self, ended: EndOfReturn) {
-        tracing::warn!("this member lost its data; it gets it back from the others before it votes");
+        tracing::warn!("this member lost its data; it will not vote until it has caught up with its peers");
         let cancel = self.inner.cancel.clone();
         loop {
             let read = tokio::select! {
@@ -147,17 +153,17 @@ impl Consensus {
             match read {
                 Ok(_) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "waiting for the others to give the data back")
+                    tracing::warn!(%error, "still waiting to catch up with peers")
                 }
             }
         }
-        // A failure to note it is storage's and stops the member; until then it just doesn't vote.
+        // A write failure is a storage failure, which stops the member. Until then it remains unable to vote.
         if let Err(error) = ended.note().await {
-            tracing::error!(%error, "the end of the return can't be noted");
+            tracing::error!(%error, "failed to clear the rejoin marker");
             return;
         }
         self.inner.returning.store(false, Ordering::Release);
         self.may_elect();
-        tracing::info!("this member has its data back and votes again");
+        tracing::info!("this member has caught up and can vote again");
     }
 }

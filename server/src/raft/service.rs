@@ -1,4 +1,4 @@
-//! The Peer service: Raft's messages, forwarded writes and reads, and what other rooms ask of a peer.
+//! The `Peer` gRPC service: Raft RPCs, forwarded writes and reads, and other modules' requests between members.
 
 use crate::pki::Identity;
 use crate::pki::listener::Caller;
@@ -20,42 +20,42 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Largest snapshot taken, bytes.
+/// Maximum size of a received snapshot in bytes.
 const MAX_SNAPSHOT: u64 = 4 * 1024 * 1024 * 1024;
-/// Snapshots received at once: the leader's, and one of a leader that was cut off.
+/// Maximum number of snapshots received concurrently: one from the leader and one from a partitioned former leader.
 pub(crate) const MAX_INCOMING: usize = 2;
-/// A leader that no majority answered for so long may have been replaced.
+/// A leader without a quorum acknowledgement in this time may have been replaced.
 const FOLLOWED_FOR: Duration = Duration::from_secs(1);
 
-/// What a peer may ask besides Raft.
+/// Handlers for the peer requests that are not part of Raft.
 #[tonic::async_trait]
 pub trait PeerApi: Send + Sync + 'static {
-    /// A session server reports its nodes.
+    /// Receives a report on the nodes whose agents are connected to the calling member.
     async fn report_nodes(&self, request: wire::ReportNodesRequest) -> Result<wire::ReportNodesResponse, Status>;
-    /// The leader's board.
+    /// Returns the leader's view of node progress.
     async fn board(&self, request: wire::BoardRequest) -> Result<wire::BoardResponse, Status>;
-    /// This member's status.
+    /// Returns this member's status.
     async fn member_status(&self) -> Result<MemberStatus, Status>;
-    /// What the kernels of this server's nodes hold.
+    /// Returns the data plane state of the nodes connected to this member.
     async fn dataplane(&self, request: DataplaneRequest) -> Result<DataplaneResponse, Status>;
-    /// Drift that was repaired on this server's nodes.
+    /// Returns the drift that was repaired on the nodes connected to this member.
     async fn drift(&self) -> Result<wire::DriftResponse, Status>;
 }
 
-/// The service.
+/// Implementation of the `Peer` gRPC service.
 #[derive(Clone)]
 pub(crate) struct PeerService {
     pub(crate) peers: Arc<Peers>,
     pub(crate) api: Arc<dyn PeerApi>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) incoming: Arc<Semaphore>,
-    /// By what others knew each other before this member was made the only one: who still does was removed.
+    /// Cluster fingerprints from before single-survivor recoveries. A peer that still sends one was removed.
     pub(crate) former: Vec<String>,
-    /// Nothing was ever stored here: this member may tell the others so before it is whole.
+    /// Whether storage was empty at startup. If so, `Recall` is served even before Raft has started.
     pub(crate) pristine: bool,
-    /// While this member has not got lost data back, it helps nobody to lead.
+    /// Set while this member is recovering lost data. It then rejects votes and leadership transfers.
     pub(crate) returning: Arc<AtomicBool>,
-    /// Set once the member is whole.
+    /// Set once Raft has started.
     pub(crate) consensus: Arc<OnceLock<Consensus>>,
 }
 
@@ -68,7 +68,8 @@ impl PeerService {
         Ok(&self.consensus()?.inner.raft)
     }
 
-    /// Refuses what is not another member's word to this one; a removed member is told so.
+    /// Rejects a request unless it comes from a member and is addressed to this one. A removed member gets
+    /// [`REMOVED_MESSAGE`].
     pub(crate) fn check(&self, who: &Identity, header: Option<&wire::PeerHeader>) -> Result<(), Status> {
         if header.is_some_and(|header| self.former.contains(&header.cluster_id)) {
             return Err(Status::permission_denied(REMOVED));
@@ -82,7 +83,8 @@ impl PeerService {
         self.peers.check(who, header)
     }
 
-    /// A leader that a majority follows needs no stranger either.
+    /// Counts this member's own leadership as leader contact, so that a leader with a quorum also rejects unknown
+    /// senders.
     fn note_own_lead(&self) {
         if let Some(consensus) = self.consensus.get().filter(|consensus| consensus.is_followed(FOLLOWED_FOR)) {
             self.peers.note_leader(consensus.inner.id);
@@ -91,7 +93,7 @@ impl PeerService {
 
     fn may_vote(&self) -> Result<(), Status> {
         if self.returning.load(Ordering::Acquire) {
-            return Err(Status::unavailable("this member lost its data and has not got it back yet"));
+            return Err(Status::unavailable("this member lost its data and has not caught up yet"));
         }
         Ok(())
     }
@@ -107,7 +109,7 @@ fn bad(error: impl std::fmt::Display) -> Status {
 
 fn vote_request(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
     Ok(VoteRequest {
-        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("no vote"))?,
+        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?,
         last_log_id: request.last_log_id.as_ref().map(codec::to_log_id),
         leadership_transfer: request.leadership_transfer,
     })
@@ -125,13 +127,13 @@ fn append_request(request: wire::AppendRequest) -> Result<AppendEntriesRequest<T
     let entries: Result<Vec<_>, _> = request.entries.into_iter().map(codec::to_entry).collect();
     let entries = entries.map_err(bad)?;
     let prev_log_id = request.prev_log_id.as_ref().map(codec::to_log_id);
-    // openraft takes for granted that entries follow one another, and appends a hole as it comes.
+    // openraft assumes that entries are contiguous and would append them with a gap.
     let first = prev_log_id.map_or(0, |prev| prev.index + 1);
     if let Some((place, entry)) = (first..).zip(&entries).find(|(place, entry)| entry.log_id.index != *place) {
-        return Err(bad(format!("entry {} where {place} should be: a hole in the log", entry.log_id.index)));
+        return Err(bad(format!("gap in the log: received entry {}, expected {place}", entry.log_id.index)));
     }
     Ok(AppendEntriesRequest {
-        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("no vote"))?,
+        vote: request.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?,
         prev_log_id,
         entries,
         leader_commit: request.leader_commit.as_ref().map(codec::to_log_id),
@@ -153,7 +155,7 @@ fn append_response(result: openraft::raft::StreamAppendResult<TypeConfig>) -> wi
     answer
 }
 
-/// Who sent a message, and the message.
+/// Splits a request into the caller's identity and the message.
 fn opened<T>(request: Request<T>) -> (Identity, T) {
     let caller = request.extensions().get::<Caller>();
     (caller.map_or(Identity::Anonymous, |caller| caller.identity.clone()), request.into_inner())
@@ -192,7 +194,7 @@ impl peer_server::Peer for PeerService {
     ) -> Result<Response<Self::AppendStream>, Status> {
         self.note_own_lead();
         let peers = self.peers.clone();
-        // A message that can't be taken ends the stream: Raft sends it again on a new one.
+        // An invalid message ends the stream, and the leader retries on a new one.
         let (who, messages) = opened(request);
         let incoming = Incoming::new(self.consensus()?.clone());
         let ended = futures::stream::once(futures::future::ready(None));
@@ -208,11 +210,11 @@ impl peer_server::Peer for PeerService {
                 append_request(message)
             });
             if let Err(status) = &taken {
-                tracing::debug!(%status, "append stream ends");
+                tracing::debug!(%status, "closing the append stream");
             }
             futures::future::ready(taken.ok())
         });
-        // Either end may be asked once more after it said that there is nothing: openraft's panics then.
+        // Either stream may be polled again after its end, which makes openraft's streams panic.
         let answers = self.raft()?.stream_append(requests.fuse()).fuse();
         let answers = answers.map(|answer| answer.map(append_response).map_err(fatal));
         Ok(Response::new(Box::pin(answers)))
@@ -223,15 +225,15 @@ impl peer_server::Peer for PeerService {
         request: Request<Streaming<wire::SnapshotChunk>>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
         let (who, mut chunks) = opened(request);
-        let first = chunks.message().await?.ok_or_else(|| bad("no chunk"))?;
+        let first = chunks.message().await?.ok_or_else(|| bad("the snapshot stream is empty"))?;
         self.check(&who, first.header.as_ref())?;
-        let vote = first.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("no vote"))?;
+        let vote = first.vote.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?;
         let meta = codec::to_snapshot_meta(&first.meta.unwrap_or_default()).map_err(bad)?;
         let raft = self.raft()?;
-        let _place = self
+        let _permit = self
             .incoming
             .try_acquire()
-            .map_err(|_| Status::resource_exhausted("other snapshots are being received"))?;
+            .map_err(|_| Status::resource_exhausted("too many concurrent snapshot transfers"))?;
         let mut incoming = self.snapshots.receive().await.map_err(fatal)?;
         let (mut length, mut sum) = (0, None);
         while let Some(chunk) = chunks.message().await? {
@@ -247,7 +249,7 @@ impl peer_server::Peer for PeerService {
         let received = incoming.finish(&sum.unwrap_or_default()).await;
         let snapshot = received.map_err(|error| Status::data_loss(error.to_string()))?;
         if snapshot.meta != meta {
-            return Err(Status::data_loss("the snapshot is not the one it is said to be"));
+            return Err(Status::data_loss("the snapshot does not match its announced metadata"));
         }
         let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(fatal)?;
         Ok(Response::new(wire::SnapshotResponse { vote: Some(codec::vote(&answer.vote)) }))
@@ -261,9 +263,9 @@ impl peer_server::Peer for PeerService {
         self.check(&who, request.header.as_ref())?;
         self.may_vote()?;
         if self.consensus()?.is_drained() {
-            return Err(Status::failed_precondition("this member was told not to lead"));
+            return Err(Status::failed_precondition("this member is drained"));
         }
-        let from = request.from_leader.as_ref().map(codec::to_vote).ok_or_else(|| bad("no vote"))?;
+        let from = request.from_leader.as_ref().map(codec::to_vote).ok_or_else(|| bad("missing vote"))?;
         let request =
             TransferLeaderRequest::new(from, request.to_node_id, request.last_log_id.as_ref().map(codec::to_log_id));
         let answer = self.raft()?.handle_transfer_leader(request).await.map_err(fatal)?;
@@ -288,7 +290,7 @@ impl peer_server::Peer for PeerService {
         self.check(&who, request.header.as_ref())?;
         let consensus = self.consensus()?;
         if !consensus.is_leader() {
-            return Err(Status::failed_precondition("this member does not lead"));
+            return Err(Status::failed_precondition("this member is not the leader"));
         }
         let index = consensus.confirmed_index().await.map_err(fatal)?;
         Ok(Response::new(wire::ReadIndexResponse { index }))
@@ -325,7 +327,7 @@ impl peer_server::Peer for PeerService {
     async fn manage(&self, request: Request<wire::ManageRequest>) -> Result<Response<wire::ManageResponse>, Status> {
         let (who, request) = opened(request);
         self.check(&who, request.header.as_ref())?;
-        let change = request.change.ok_or_else(|| bad("no change"))?;
+        let change = request.change.ok_or_else(|| bad("missing membership change"))?;
         let made = self.consensus()?.manage_here(change).await;
         made.map(Response::new).map_err(|error| match error {
             ManageError::NoMember(name) => Status::not_found(name),
@@ -348,9 +350,9 @@ impl peer_server::Peer for PeerService {
         self.check(&who, request.header.as_ref())?;
         let from = request.header.map_or(0, |header| header.from);
         let consensus = self.consensus()?;
-        // Only whom this member follows may stop it.
+        // Only the current leader may fence this member.
         if consensus.status().leader != Some(from) {
-            return Err(Status::failed_precondition("the sender does not lead"));
+            return Err(Status::failed_precondition("the sender is not the leader"));
         }
         consensus.fence(request.index, &request.reason);
         Ok(Response::new(wire::FenceResponse {}))
@@ -364,7 +366,8 @@ impl peer_server::Peer for PeerService {
     }
 
     async fn member_status(&self, _: Request<wire::MemberStatusRequest>) -> Result<Response<MemberStatus>, Status> {
-        // One that was removed still finishes what it was asked, and that may be its removal, which waits for it to have heard.
+        // A removed member finishes its in-flight requests, which may include its own removal. That request waits for
+        // this RPC to fail, so fail as soon as the member is stopping.
         if let Some(why) = self.consensus.get().and_then(Consensus::failure) {
             return Err(Status::unavailable(why));
         }

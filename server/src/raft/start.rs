@@ -1,4 +1,4 @@
-//! Starting a member: listener, storage, Raft, and its first words to the cluster.
+//! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
 use crate::grpc;
 use crate::machine::ranges::Cidrs;
@@ -36,44 +36,44 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
-/// Time that connections have to end when a member stops.
+/// How long peer connections may stay open after shutdown starts.
 const LINGER: Duration = Duration::from_millis(200);
-/// A member that hears no leader asks the others whether it is still one of them.
+/// How often a member without a leader checks with its peers whether it was removed.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
 const INTRODUCE_AGAIN: Duration = Duration::from_millis(50);
 
-/// What a member is told.
+/// Configuration of a Raft member.
 #[derive(Clone, Debug)]
 pub struct ConsensusConfig {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Where it stores.
+    /// Directory that holds the member's data.
     pub data_dir: PathBuf,
-    /// Where it listens for the others.
+    /// Listen address of the peer API.
     pub listen_peer: SocketAddr,
-    /// gRPC address that it tells the others.
+    /// Client gRPC address to advertise to the cluster.
     pub grpc_address: String,
-    /// The founding list: name, host:peerport.
+    /// The initial members, as (name, peer `host:port`).
     pub initial_cluster: Vec<(String, String)>,
-    /// Ranges of ClusterIPs of a new cluster.
+    /// ClusterIP ranges. Used only when creating a cluster.
     pub service_cidr: Cidrs,
-    /// NodePorts of a new cluster, inclusive.
+    /// Inclusive NodePort range. Used only when creating a cluster.
     pub node_ports: (u16, u16),
     /// Milliseconds between heartbeats.
     pub heartbeat_ms: u64,
-    /// Milliseconds of silence before an election: between these two.
+    /// Minimum and maximum election timeout in milliseconds.
     pub election_ms: (u64, u64),
-    /// Log entries between two snapshots.
+    /// Number of log entries between snapshots.
     pub snapshot_entries: u64,
-    /// Log entries kept behind a snapshot, for members that lag a little.
+    /// Number of log entries retained before the snapshot, so that slightly lagging members can catch up from the log.
     pub keep_entries: u64,
-    /// Its place in a cluster that it joined; `None` = it is of the founding list.
+    /// The join record, or `None` for a member listed in `initial_cluster`.
     pub joined: Option<Joined>,
-    /// Told when listener and storage are open; electing, and waiting for others, come after it.
+    /// Notified once the listener and storage are open, before waiting for peers or an election.
     pub opened: Option<Arc<Notify>>,
-    /// How it listens for the others.
+    /// TLS settings of the peer listener.
     pub security: Security,
-    /// How it connects to them.
+    /// Transport for outgoing peer connections.
     pub transport: Transport,
 }
 
@@ -99,40 +99,45 @@ impl Default for ConsensusConfig {
     }
 }
 
-/// Why a member does not start.
+/// Error returned when a member fails to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The peer port.
+    /// The peer port could not be opened.
     #[error(
-        "can't listen on {address} for peer: {error}; is another process using the port? choose another with --listen-peer"
+        "can't listen on peer address {address}: {error}; check whether another process uses the port, or \
+             choose another with --listen-peer"
     )]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// The system's error.
+        /// The underlying I/O error.
         error: std::io::Error,
     },
-    /// The data directory.
+    /// The data directory could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The founding list, or a member's place in the cluster that it joined.
+    /// `--initial-cluster` is invalid, or the member's join or restore records are unusable.
     #[error("{0}")]
     Founding(String),
-    /// It was found to differ from the others.
+    /// The member was fenced because its state diverged. Holds the data directory and the reason.
     #[error(
-        "{1}; keep {0} for whoever looks into it, and let this member get its data back: start it with an empty data directory (and the pki folder of this one); if it joined the cluster, remove it and let it join anew"
+        "{1}; keep {0} for investigation and restart this member with an empty data directory (plus a copy of \
+             the pki directory) to recover its data from its peers; if it was added with --join, remove it and \
+             join again"
     )]
     Fenced(PathBuf, String),
-    /// openraft.
-    #[error("Raft does not start: {0}")]
+    /// openraft failed to start.
+    #[error("failed to start Raft: {0}")]
     Raft(String),
 }
 
 impl Consensus {
-    /// Starts a member. It answers once storage is open and the others can reach it; electing goes on behind.
+    /// Starts a member. Returns once storage is open and peers can reach it; elections continue in the background.
+    ///
+    /// An initial member with empty storage first waits for its peers, to find out whether it has lost its data.
     ///
     /// # Errors
-    /// [`StartError`], in one clear sentence.
+    /// See [`StartError`].
     pub async fn start(config: ConsensusConfig, api: Arc<dyn PeerApi>) -> Result<Self, StartError> {
         if config.joined.is_none() {
             check_founding(&config)?;
@@ -147,7 +152,7 @@ impl Consensus {
         let mark = backup::mark(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
         let (founding, fingerprint, known) = place(&config, mark.as_deref());
         let mut former = recover::former(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
-        former.retain(|mark| *mark != fingerprint);
+        former.retain(|candidate| *candidate != fingerprint);
         let peers = Peers::new(id, (fingerprint, &config.transport), known);
         let peers = Arc::new(peers.map_err(|error| StartError::Founding(format!("--initial-cluster: {error}")))?);
         if let Some(joined) = &config.joined {
@@ -158,7 +163,7 @@ impl Consensus {
             joined.note_start(&config.data_dir).map_err(|error| StartError::Founding(error.to_string()))?;
         }
         let cancel = CancellationToken::new();
-        // Whoever gives up before the end lets go of the port, too.
+        // Release the port if startup fails or is cancelled.
         let unfinished = cancel.clone().drop_guard();
         let (absent, whole) = (Arc::new(AtomicBool::new(true)), Arc::new(OnceLock::new()));
         let service = PeerService {
@@ -175,7 +180,7 @@ impl Consensus {
         if let Some(opened) = &config.opened {
             opened.notify_one();
         }
-        // One that joined is new by its id: nobody can remember it.
+        // A member that joined has a fresh ID, so it cannot have voted before.
         if config.joined.is_none() {
             returning::prepare(&mut storage, &peers, &config).await?;
         }
@@ -201,7 +206,7 @@ impl Consensus {
         Ok(consensus)
     }
 
-    /// Starts Raft on opened storage, and what follows it.
+    /// Starts Raft on the opened storage and spawns the tasks that monitor it.
     async fn assemble(
         config: &ConsensusConfig,
         peers: Arc<Peers>,
@@ -260,7 +265,8 @@ impl Consensus {
         Ok((Self { inner: Arc::new(inner) }, queue))
     }
 
-    /// A pristine member starts from the founding list; the same list on every member makes the same first entry.
+    /// Initializes Raft from `--initial-cluster` on first start. The same list gives the same first entry on every
+    /// member.
     async fn initialize(&self, config: &ConsensusConfig) -> Result<(), StartError> {
         let raft = &self.inner.raft;
         let initialized = raft.is_initialized().await;
@@ -269,7 +275,7 @@ impl Consensus {
         }
         match raft.initialize(self.inner.peers.members()).await {
             Ok(()) => Ok(()),
-            // Another member's messages came first: then it is initialized.
+            // A message from another member initialized Raft first.
             Err(error) if raft.is_initialized().await.unwrap_or(false) => {
                 tracing::debug!(%error, name = config.name, "initialized by another member");
                 Ok(())
@@ -278,7 +284,8 @@ impl Consensus {
         }
     }
 
-    /// Tells the cluster who we are, and makes it a cluster if it is none yet. Tried until it holds.
+    /// Registers this member in the replicated state, first initializing the cluster if necessary. Retries until the
+    /// registration is applied or rejected.
     async fn introduce(self, config: ConsensusConfig) {
         let address = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
         let own = Member {
@@ -301,7 +308,7 @@ impl Consensus {
                 let member = Some(own.clone());
                 Some(command::Kind::SetMember(SetMember { member, join: false }))
             } else {
-                // What it needs has to be in force before.
+                // Wait until the machine version that the command requires is active.
                 let init = command::Kind::InitCluster(init_cluster(&config));
                 (self.is_leader() && snapshot.state.machine_version() >= needed(&init)).then_some(init)
             };
@@ -312,13 +319,13 @@ impl Consensus {
             match answer {
                 Ok(None) => {}
                 Ok(Some(why)) => {
-                    let why = format!("the cluster refuses this member: {}", why.message);
+                    let why = format!("the cluster rejected this member: {}", why.message);
                     self.inner.failure.send_replace(Some(why));
                     return;
                 }
-                Err(error) => tracing::debug!(%error, "introduction not committed; trying again"),
+                Err(error) => tracing::debug!(%error, "member registration was not committed; retrying"),
             }
-            // Woken by the cluster's first entries; the pause is for a leader whose election shows in none of them.
+            // Wake on the next applied entry. The timeout covers a leader change that publishes no new state.
             if matches!(tokio::time::timeout(INTRODUCE_AGAIN, published.changed()).await, Ok(Err(_))) {
                 return; // Raft has stopped.
             }
@@ -335,13 +342,13 @@ async fn open(config: &ConsensusConfig, founding: String) -> Result<Storage, Sta
 }
 
 impl ConsensusConfig {
-    /// Id of this member.
+    /// Returns this member's ID.
     fn id(&self) -> u64 {
         self.joined.as_ref().map_or_else(|| member_id(&self.name), |joined| joined.id)
     }
 }
 
-/// What its directory is marked with, by what members know each other, and whom it knows first.
+/// Returns the cluster identity stored in the data directory, the cluster fingerprint and the initially known members.
 fn place(config: &ConsensusConfig, restored: Option<&str>) -> (String, String, BTreeMap<u64, MemberAddress>) {
     let address = |name: &String, address: &String| MemberAddress { name: name.clone(), peer_address: address.clone() };
     match &config.joined {
@@ -375,13 +382,13 @@ fn check_founding(config: &ConsensusConfig) -> Result<(), StartError> {
     let ids: BTreeSet<u64> = list.iter().map(|(name, _)| member_id(name)).collect();
     let addresses: BTreeSet<&String> = list.iter().map(|(_, address)| address).collect();
     let problem = if !names.contains(&config.name) {
-        format!("it does not name this member, {}: add it or correct --name", config.name)
+        format!("this member ({}) is not listed; add it or correct --name", config.name)
     } else if names.len() < list.len() {
-        "a name occurs twice: give every member its own".to_owned()
+        "a name occurs twice; member names must be unique".to_owned()
     } else if addresses.len() < list.len() {
-        "an address occurs twice: give every member its own".to_owned()
+        "an address occurs twice; peer addresses must be unique".to_owned()
     } else if ids.len() < list.len() {
-        "two names have the same hash: rename one of them".to_owned()
+        "two names hash to the same member ID; rename one of them".to_owned()
     } else {
         return Ok(());
     };
@@ -393,7 +400,7 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
         PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
     let service = Tracer { begins: false }.layer(service);
     let serving = grpc::serve(connections, (service, grpc::Limits::MEMBERS), cancel.clone());
-    // Peers' streams don't end by themselves.
+    // Peer streams never end on their own, so cut them off after a grace period.
     let cut = async {
         cancel.cancelled().await;
         tokio::time::sleep(LINGER).await;
@@ -404,8 +411,9 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
     }
 }
 
-/// Follows who leads and who is a member, and notices when Raft ends. Not all of Raft's metrics: those change several times
-/// with every entry.
+/// Tracks the leader and the membership, and reports a failure if Raft stops unexpectedly.
+///
+/// Watches only openraft's server metrics, because the full metrics change several times per entry.
 async fn follow(
     (raft, peers): (super::Raft, Arc<Peers>),
     (leader, failure): (watch::Sender<Option<u64>>, watch::Sender<Option<String>>),
@@ -418,25 +426,25 @@ async fn follow(
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
             let known: BTreeMap<u64, MemberAddress> = nodes.map(|(id, node)| (*id, node.clone())).collect();
-            // Before Raft knows the members, those of the start count.
+            // Keep the initial peers until Raft has a membership.
             if !known.is_empty()
                 && let Err(error) = peers.set(known)
             {
-                tracing::error!(%error, "a member's address can't be used");
+                tracing::error!(%error, "invalid peer address in the Raft membership");
             }
             metrics.current_leader
         };
         leader.send_if_modified(|old| {
             let changed = *old != current;
             if changed {
-                tracing::info!(leader = ?current, "leadership");
+                log_leader_change(current, &peers);
                 metrics::counter!("fairlead_raft_leader_changes_total").increment(1);
             }
             *old = current;
             changed
         });
         tokio::select! {
-            biased; // An end that was asked for is no failure.
+            biased; // A requested shutdown is not a failure.
             () = cancel.cancelled() => return,
             changed = metrics.changed() => if changed.is_err() {
                 let ended = raft.metrics().borrow_watched().running_state.clone();
@@ -448,17 +456,28 @@ async fn follow(
     }
 }
 
-/// States, and who leads.
+/// Logs a leader change. The message names the member, and the `leader` field holds its ID or `none`.
+fn log_leader_change(leader: Option<u64>, peers: &Peers) {
+    let Some(id) = leader else {
+        tracing::info!(leader = %"none", "no leader: waiting for an election");
+        return;
+    };
+    // A new leader can be known before the membership entry that names it has arrived.
+    let name = peers.members().remove(&id).map_or_else(|| format!("member {id}"), |member| member.name);
+    tracing::info!(leader = %id, "leader elected: {name}");
+}
+
+/// Receivers for the published state and the current leader.
 type Seen = (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Option<u64>>);
 
-/// Ends a member that was removed: its own log says so, or another member.
+/// Stops this member once its own log or a peer reports that it was removed.
 async fn leave_if_removed(
     (own, peers): (u64, Arc<Peers>),
     ((mut states, leader), failure): (Seen, watch::Sender<Option<String>>),
     cancel: CancellationToken,
 ) {
     let mut told = peers.subscribe_removed();
-    // Whoever is removed may hear no more of it than that nobody leads: it asks.
+    // A removed member may only notice that it has no leader. Its peers then reject this query with the reason.
     let asking = async {
         loop {
             tokio::time::sleep(ASK_AGAIN).await;

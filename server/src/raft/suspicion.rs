@@ -1,11 +1,12 @@
-//! A leader that died is replaced without waiting for the time of an election: its stream of entries breaks, its port
-//! refuses, a majority finds the same, and one of them asks for votes at once. A leader that only falls silent (a lost
-//! host, a cut network) refuses nothing, and is replaced when the time is over, as ever. A leader that restarted leads no
-//! more, and asks for votes at once itself.
+//! Fast failover: replaces a crashed leader without waiting for the election timeout.
 //!
-//! INVARIANT: nobody is asked for a vote before a majority would give it, so one member's broken link disturbs no leader; and
-//! a voter passes over its leader's lease only for the very vote it agreed to replace, or if that leader itself asks. No
-//! read relies on a lease.
+//! When the leader's replication stream breaks, its port refuses connections and a majority confirms this, one follower
+//! campaigns immediately. A leader that only goes silent (a dead host or a partition) refuses nothing, and is replaced
+//! after the normal election timeout. A leader that restarted has lost its leadership and campaigns immediately itself.
+//!
+//! Invariant: a member requests votes only once a majority would grant them, so one broken link cannot disrupt a
+//! healthy leader. A voter ignores its leader's lease only for the exact vote that it agreed to replace, or when that
+//! leader is the candidate. Reads never rely on leases.
 
 use crate::raft::types::{LogId, TypeConfig};
 use crate::raft::{Consensus, Inner};
@@ -19,26 +20,26 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// Attempts to reach a leader before it counts as alive: a process that is being killed closes its sockets one by one.
+/// Number of connection attempts before a leader counts as alive. A dying process closes its sockets one at a time.
 const ATTEMPTS: u32 = 10;
-/// Pause between them.
+/// Delay between connection attempts.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Time for one of them. Silence says nothing.
+/// Timeout for one connection attempt. A timeout is not evidence of a crash.
 const ATTEMPT: Duration = Duration::from_millis(200);
-/// Time that each member leaves those before it, so that two don't split the votes.
+/// Campaign delay per voter with a lower ID, which prevents split votes.
 const TURN: Duration = Duration::from_millis(150);
-/// Time for the others to look for themselves.
+/// How long to wait for another voter to probe the leader and respond.
 const ANSWER: Duration = Duration::from_millis(1_000);
-/// A leader that restarted asks for votes this often, in case the others are starting, too.
+/// How many times a restarted leader campaigns, in case its peers are also still starting.
 const ASKS: u32 = 10;
-/// Between two times.
+/// Delay between those campaigns.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// Time for which a voter's word holds.
+/// How long a voter's agreement to replace the leader stays valid.
 const HOLDS: Duration = Duration::from_secs(2);
 
-/// What this member suspects.
+/// This member's fast failover state.
 pub(super) struct Suspicion {
-    /// Whose stream of entries broke last.
+    /// ID of the leader whose replication stream broke most recently.
     broken: watch::Sender<Option<u64>>,
     /// The leader's vote that this member agreed to replace, and when.
     agreed: Mutex<Option<(Vote, Instant)>>,
@@ -61,12 +62,12 @@ impl Suspicion {
     }
 }
 
-/// Held by a stream of entries that comes in: one that is dropped before it ended has broken.
+/// Guard owned by an incoming replication stream. Reports the stream as broken if it is dropped before a clean end.
 pub(super) struct Incoming {
     consensus: Consensus,
-    /// Whose entries they are, once that is known.
+    /// The sender's ID, known after the first message.
     pub(super) from: Option<u64>,
-    /// It ended as it should.
+    /// Whether the stream ended cleanly.
     pub(super) ended: bool,
 }
 
@@ -85,7 +86,7 @@ impl Drop for Incoming {
 }
 
 impl Consensus {
-    /// Looks after leaders whose streams break.
+    /// Attempts a fast failover whenever a leader's replication stream breaks.
     pub(super) async fn follow_suspicion(self) {
         let mut broken = self.inner.suspicion.broken.subscribe();
         loop {
@@ -102,7 +103,8 @@ impl Consensus {
         }
     }
 
-    /// Asks for votes after a restart, if this member led before it: it leads no more, and nobody need wait to believe that.
+    /// Campaigns immediately if this member was the leader before it restarted. That leadership has certainly ended, so
+    /// there is no need to wait for the election timeout.
     pub(super) async fn stand_again(self) {
         use openraft::async_runtime::WatchReceiver as _;
         for _ in 0..ASKS {
@@ -111,15 +113,15 @@ impl Consensus {
             if !led || metrics.current_leader.is_some() || !self.may_lead() || self.inner.cancel.is_cancelled() {
                 return;
             }
-            // Asks whether it would be elected before it raises the term: the others may have another leader.
+            // Use a pre-vote before raising the term, because the peers may have elected another leader.
             if let Err(error) = self.inner.raft.trigger().elect(true).await {
-                tracing::debug!(%error, "no election");
+                tracing::debug!(%error, "failed to trigger an election");
             }
             tokio::time::sleep(ASK_AGAIN).await;
         }
     }
 
-    /// Stands for election if a leader is gone, in this member's turn, and a majority finds so.
+    /// Campaigns, after this member's stagger delay, if `leader` is down and a majority confirms it.
     async fn replace(&self, leader: u64) {
         let Some(vote) = self.follows(leader) else { return };
         let voters = self.status().voters;
@@ -129,22 +131,22 @@ impl Consensus {
         let before = voters.iter().filter(|id| **id != leader && **id < self.inner.id).count();
         tokio::time::sleep(TURN * u32::try_from(before).unwrap_or(u32::MAX)).await;
         if self.follows(leader).as_ref() != Some(&vote) {
-            return; // Another was faster.
+            return; // Another member campaigned first.
         }
         let name = self.inner.peers.members().remove(&leader).map_or_else(|| leader.to_string(), |member| member.name);
         if !self.majority_finds(&vote, (leader, &voters)).await {
-            tracing::info!(leader = name, "it seems to have died, but no majority that this member can lead says so");
+            tracing::info!(leader = name, "leader appears to be down, but no majority would elect this member; not starting an early election");
             return;
         }
-        tracing::warn!(leader = name, "it died: this member asks for votes");
+        tracing::warn!(leader = name, "leader is down; starting an early election");
         metrics::counter!("fairlead_raft_suspicions_total").increment(1);
         if let Err(error) = self.inner.raft.trigger().elect(false).await {
-            tracing::debug!(%error, "no election");
+            tracing::debug!(%error, "failed to trigger an election");
         }
     }
 
-    /// Whether a majority of the voters, this member included, finds a leader gone, and none of those has more of the
-    /// log than this member: it would not be elected.
+    /// Returns whether a majority of the voters, including this member, confirms that the leader is down, and none of
+    /// them has a newer log, which would prevent this member's election.
     async fn majority_finds(&self, vote: &Vote, (leader, voters): (u64, &BTreeSet<u64>)) -> bool {
         let others = voters.iter().filter(|id| **id != self.inner.id && **id != leader);
         let asked = others.map(|id| async {
@@ -158,7 +160,7 @@ impl Consensus {
         agreed.len() + 1 > voters.len() / 2 && agreed.iter().all(|log| *log <= own)
     }
 
-    /// Another voter asks whether this one finds its leader gone, too.
+    /// Serves a `Lost` request: probes the leader and, if it is down, agrees to replace it.
     pub(super) async fn lost(&self, request: LostRequest) -> LostResponse {
         let vote = request.vote.unwrap_or_default();
         let found = self.follows(vote.node_id) == Some(vote) && self.is_gone(vote.node_id).await;
@@ -169,16 +171,15 @@ impl Consensus {
         LostResponse { agreed, last_log_id: self.last_log_id().await.as_ref().map(codec::log_id) }
     }
 
-    /// Whether the leader whose vote this member holds is known to lead no more: this member agreed that it is gone, or it
-    /// asks for votes itself. Then the lease that was granted to it is void.
+    /// Returns whether the current leader's lease is void, because this member agreed that the leader is down or
+    /// because the leader itself is the `candidate`.
     pub(super) fn has_no_leader_but(&self, candidate: u64) -> bool {
         use openraft::async_runtime::WatchReceiver as _;
         let vote = codec::vote(&self.inner.raft.metrics().borrow_watched().vote);
         vote.node_id == candidate || self.inner.suspicion.agreed_on(&vote)
     }
 
-    /// Whether this member would vote for a candidate, with no regard to its leader's lease: as openraft decides it, but for
-    /// that.
+    /// Evaluates a pre-vote request as openraft does, but ignores the leader lease.
     pub(super) async fn would_vote(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
         use openraft::async_runtime::WatchReceiver as _;
         let vote = self.inner.raft.metrics().borrow_watched().vote;
@@ -187,7 +188,7 @@ impl Consensus {
         VoteResponse::new(vote, last, granted)
     }
 
-    /// The vote by which a member leads this one; `None` if it doesn't, or is this member.
+    /// Returns the committed vote of `leader` if this member currently follows it, and `None` otherwise.
     fn follows(&self, leader: u64) -> Option<Vote> {
         use openraft::async_runtime::WatchReceiver as _;
         let Inner { id, raft, .. } = &*self.inner;
@@ -200,7 +201,7 @@ impl Consensus {
         self.inner.raft.with_raft_state(|state| state.log_ids.last().copied()).await.ok()?
     }
 
-    /// A member's port refuses: nobody listens there any more.
+    /// Returns whether the peer port of member `id` refuses connections, which means that its process has exited.
     async fn is_gone(&self, id: u64) -> bool {
         let Some(address) = self.inner.peers.members().remove(&id).map(|member| member.peer_address) else {
             return false;

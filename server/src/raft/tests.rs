@@ -1,4 +1,4 @@
-//! What a member does that has no others: a broken disk, a message that is not for it.
+//! Tests of a Raft member: disk failures, write forwarding, peer validation, fencing and machine version upgrades.
 
 use super::*;
 use crate::controller::audit;
@@ -53,7 +53,7 @@ async fn alone(dir: &tempfile::TempDir, listen_peer: std::net::SocketAddr) -> Co
 }
 
 #[tokio::test]
-async fn no_answer_waits_for_more_to_send() {
+async fn accepted_connections_set_tcp_nodelay() {
     let listener = Port::open("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_client, accepted) = tokio::join!(tokio::net::TcpStream::connect(address), async {
@@ -68,7 +68,7 @@ fn member(name: &str) -> command::Kind {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broken_disk_stops_the_member_and_no_write_is_acknowledged() {
+async fn disk_failure_stops_member_without_acknowledging_write() {
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
     let consensus = alone(&dir, address).await;
@@ -91,7 +91,7 @@ async fn a_broken_disk_stops_the_member_and_no_write_is_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_large_entries_is_purged_long_before_it_has_many() {
+async fn trim_log_purges_large_entries_by_size() {
     use openraft::async_runtime::WatchReceiver as _;
     let dir = tempfile::tempdir().unwrap();
     let address = free_address();
@@ -104,7 +104,7 @@ async fn a_log_of_large_entries_is_purged_long_before_it_has_many() {
     assert_eq!(purged(), 0);
     let begun = std::time::Instant::now();
     while purged() < 40 {
-        assert!(begun.elapsed() < Duration::from_secs(30), "{} entries are purged", purged());
+        assert!(begun.elapsed() < Duration::from_secs(30), "only {} entries were purged", purged());
         consensus.trim_log(5 << 20).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -115,24 +115,24 @@ async fn a_log_of_large_entries_is_purged_long_before_it_has_many() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_to_stop_does_not_count_as_answering() {
+async fn stopping_member_fails_status_requests() {
     let dir = tempfile::tempdir().unwrap();
     let consensus = alone(&dir, free_address()).await;
     consensus.read().await.unwrap();
     let own = consensus.inner.id;
     assert!(consensus.status_of(own).await.is_some());
-    // Its removal may have been asked of this very member, and whoever removes it waits until it has heard.
+    // This member may be serving its own removal request, which waits until its status requests fail.
     consensus.inner.failure.send_replace(Some(peers::REMOVED.into()));
     assert!(consensus.status_of(own).await.is_none());
     consensus.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_breaks_under_writes_that_nobody_waits_for_stops_the_member_too() {
+async fn deferred_write_failure_stops_member() {
     let dir = tempfile::tempdir().unwrap();
     let consensus = alone(&dir, free_address()).await;
     consensus.read().await.unwrap();
-    tokio::time::sleep(Duration::from_secs(1)).await; // Nothing else is to be written.
+    tokio::time::sleep(Duration::from_secs(1)).await; // Let pending writes finish.
     let database = consensus.inner.database.upgrade().unwrap();
     database.commits_left.store(1, Ordering::SeqCst);
     drop(database);
@@ -142,7 +142,7 @@ async fn a_disk_that_breaks_under_writes_that_nobody_waits_for_stops_the_member_
     consensus.shutdown().await;
 }
 
-/// What becomes of an entry that is forwarded with a header.
+/// Forwards one entry with the given header and returns the leader's decision.
 async fn forwarded(client: &mut PeerClient<Channel>, header: Option<PeerHeader>, entry: Vec<u8>) -> wire::Decision {
     let proposals = vec![wire::Proposal { id: 7, entry: entry.into() }];
     let request = wire::ForwardRequest { header, proposals };
@@ -153,7 +153,7 @@ async fn forwarded(client: &mut PeerClient<Channel>, header: Option<PeerHeader>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_of_many_forwarded_writes_is_answered_once_with_what_became_of_it() {
+async fn each_forwarded_write_gets_exactly_one_decision() {
     let dir = tempfile::tempdir().unwrap();
     let consensus = alone(&dir, free_address()).await;
     consensus.read().await.unwrap();
@@ -163,7 +163,7 @@ async fn each_of_many_forwarded_writes_is_answered_once_with_what_became_of_it()
         .map(|batch| {
             let proposal = |place: u64| {
                 let id = batch * 100 + place;
-                // Some can't be read.
+                // Make some entries undecodable.
                 let entry =
                     if place == 7 { b"\xff".to_vec() } else { stamp(member(&format!("m{id}")), None).encode_to_vec() };
                 wire::Proposal { id, entry: entry.into() }
@@ -178,7 +178,7 @@ async fn each_of_many_forwarded_writes_is_answered_once_with_what_became_of_it()
     let mut indices = BTreeMap::new();
     while let Some(answer) = answers.message().await.unwrap() {
         for decision in answer.decisions {
-            assert!(asked.remove(&decision.id), "answered twice, or never asked: {decision:?}");
+            assert!(asked.remove(&decision.id), "duplicate or unexpected decision: {decision:?}");
             assert_eq!(decision.outcome.is_none(), decision.id % 100 == 7, "{decision:?}");
             assert_eq!(decision.not_proposed.is_empty(), decision.id % 100 != 7, "{decision:?}");
             if decision.outcome.is_some() {
@@ -186,14 +186,14 @@ async fn each_of_many_forwarded_writes_is_answered_once_with_what_became_of_it()
             }
         }
     }
-    assert_eq!(asked, BTreeSet::new(), "never answered");
+    assert_eq!(asked, BTreeSet::new(), "some proposals got no decision");
     let order: Vec<u64> = indices.into_values().collect();
-    assert!(order.is_sorted(), "they are proposed in their order");
+    assert!(order.is_sorted(), "proposals should be committed in stream order");
     consensus.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_of_strangers_are_refused_and_certainly_not_proposed() {
+async fn rejects_invalid_peer_requests_as_not_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let consensus = alone(&dir, free_address()).await;
     consensus.read().await.unwrap();
@@ -210,13 +210,13 @@ async fn messages_of_strangers_are_refused_and_certainly_not_proposed() {
         assert!(client.read_index(wire::ReadIndexRequest { header: header_of }).await.is_err());
         let append = wire::AppendRequest { header: header.clone(), ..wire::AppendRequest::default() };
         let answers = client.append(futures::stream::iter([append])).await.unwrap();
-        assert_eq!(answers.into_inner().message().await.unwrap(), None, "the stream ends");
+        assert_eq!(answers.into_inner().message().await.unwrap(), None, "the stream should end");
         let chunk = wire::SnapshotChunk { header: header.clone(), ..wire::SnapshotChunk::default() };
         assert!(client.install_snapshot(futures::stream::iter([chunk])).await.is_err());
         let decided = forwarded(&mut client, header, stamp(member("stranger"), None).encode_to_vec()).await;
         assert!(!decided.not_proposed.is_empty() && decided.outcome.is_none(), "{decided:?}");
     }
-    // Nor is a message whose entries leave a hole.
+    // An append that would leave a gap in the log is also rejected.
     let vote = Some(wire::Vote { term: 9, node_id: 1, committed: true });
     let entry = wire::LogEntry {
         log_id: Some(wire::LogId { term: 9, node_id: 1, index: 1_000_000 }),
@@ -226,8 +226,8 @@ async fn messages_of_strangers_are_refused_and_certainly_not_proposed() {
     let prev_log_id = Some(wire::LogId { term: 9, node_id: 1, index: 7 });
     let append = wire::AppendRequest { header, vote, entries, prev_log_id, ..wire::AppendRequest::default() };
     let answers = client.append(futures::stream::iter([append])).await.unwrap();
-    assert_eq!(answers.into_inner().message().await.unwrap(), None, "the stream ends");
-    // Neither is what the leader doesn't understand, and the stream goes on.
+    assert_eq!(answers.into_inner().message().await.unwrap(), None, "the stream should end");
+    // Empty and undecodable entries are not proposed, and a later valid entry still succeeds.
     let own = consensus.header(consensus.inner.id);
     for entry in [wire::Entry::default().encode_to_vec(), b"\xff\xff".to_vec()] {
         let decided = forwarded(&mut client, Some(own.clone()), entry).await;
@@ -249,7 +249,7 @@ fn known(list: &[(&str, &str)]) -> BTreeMap<u64, types::MemberAddress> {
 }
 
 #[tokio::test]
-async fn a_message_counts_only_with_its_members_own_certificate() {
+async fn sender_must_match_certificate() {
     let list = || known(&[("n1", "127.0.0.1:1"), ("n2", "127.0.0.1:2")]);
     let own = types::member_id("n1");
     let peers = Peers::new(own, ("x".into(), &Transport::plain()), list()).unwrap();
@@ -275,14 +275,14 @@ fn forwarder(address: &str) -> Forwarder {
 }
 
 #[tokio::test]
-async fn only_what_was_never_sent_is_certainly_not_proposed() {
+async fn only_unsent_writes_are_reported_as_not_proposed() {
     let (leader, entry) = (types::member_id("n2"), types::Logged::from(stamp(member("n3"), None)));
     let stranger = forwarder("127.0.0.1:1").propose(5, entry.clone()).await;
     assert!(matches!(stranger, Err(ProposeError::NotProposed(_))), "{stranger:?}");
-    // Nobody listens there.
+    // Nothing listens on this port.
     let nowhere = forwarder(&free_address().to_string()).propose(leader, entry.clone()).await;
     assert!(matches!(nowhere, Err(ProposeError::NotProposed(_))), "{nowhere:?}");
-    // Somebody takes the connection, reads the write, and breaks it.
+    // This server accepts the connection, reads the write and disconnects.
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let written = entry.encoded().to_vec();
@@ -302,7 +302,7 @@ async fn only_what_was_never_sent_is_certainly_not_proposed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_member_whose_state_differs_is_stopped_and_does_not_start_again() {
+async fn diverged_member_is_fenced_and_cannot_restart() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let addresses: Vec<_> = (0..3).map(|_| free_address()).collect();
     let list: Vec<_> = (0..3).map(|at| (format!("n{at}"), addresses[at].to_string())).collect();
@@ -333,13 +333,13 @@ async fn a_member_whose_state_differs_is_stopped_and_does_not_start_again() {
     }
     *crate::storage::HARMED.lock().unwrap() = None;
     let failure = tokio::time::timeout(Duration::from_secs(20), members[follower].failed()).await.unwrap();
-    assert!(failure.contains("differs from the others'"), "{failure}");
+    assert!(failure.contains("diverged from its peers"), "{failure}");
     let said = alarms[leader].list();
     assert!(said.iter().any(|alarm| alarm.contains(&format!("n{follower}"))), "{said:?}");
     members[follower].shutdown().await;
     let again = Consensus::start(config(follower), Arc::new(Silent)).await.err().unwrap().to_string();
-    assert!(again.contains("differs from the others'") && again.contains("empty data directory"), "{again}");
-    // The others go on.
+    assert!(again.contains("diverged from its peers") && again.contains("empty data directory"), "{again}");
+    // The remaining members keep working.
     members[leader].propose(stamp(member("third"), None)).await.unwrap();
     cancel.cancel();
     for at in [leader, (leader + 2) % 3] {
@@ -348,7 +348,7 @@ async fn a_member_whose_state_differs_is_stopped_and_does_not_start_again() {
     }
 }
 
-/// A peer face that says of itself which rules its program knows.
+/// A [`PeerApi`] stub that reports a configurable machine version.
 struct Speaking(Arc<std::sync::atomic::AtomicU32>);
 
 #[tonic::async_trait]
@@ -371,7 +371,7 @@ impl PeerApi for Speaking {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn the_machine_version_rises_when_the_last_member_is_new() {
+async fn machine_version_rises_after_last_member_upgrades() {
     use crate::machine::MACHINE_VERSION;
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let addresses: Vec<_> = (0..3).map(|_| free_address()).collect();
@@ -390,7 +390,7 @@ async fn the_machine_version_rises_when_the_last_member_is_new() {
     });
     let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();
     let cancel = CancellationToken::new();
-    // An older program raises nothing.
+    // The third member simulates an older binary, which does not run the version controller.
     for consensus in &members[..2] {
         tokio::spawn(crate::controller::version::run(consensus.clone(), cancel.clone()));
     }
@@ -400,7 +400,7 @@ async fn the_machine_version_rises_when_the_last_member_is_new() {
     let drain = command::Kind::SetDrained(wire::SetDrained { id: members[0].inner.id, drained: true });
     let refused = members[0].propose(stamp(drain.clone(), None)).await.unwrap().rejection.unwrap();
     assert_eq!(refused.code(), wire::rejection::Code::Unsupported, "{refused:?}");
-    assert_eq!(version(), 1, "one member is of the older version");
+    assert_eq!(version(), 1, "one member still runs the older version");
     speak[2].store(MACHINE_VERSION, Ordering::SeqCst);
     let risen = async {
         while version() < MACHINE_VERSION {

@@ -1,18 +1,18 @@
-//! Whether this member's loops turn: Raft's answers, and what is committed gets applied. A watchdog asks.
+//! Liveness check for the watchdog: Raft's core loop responds and committed entries are being applied.
 
 use crate::raft::Consensus;
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
-/// No single entry, and no snapshot of another member, takes so long to apply.
+/// Upper bound on the time needed to apply one entry or install one snapshot.
 const LONGEST_STEP: Duration = Duration::from_secs(600);
 
-/// What was applied when somebody last asked, if that was not all, and since when.
+/// Detects a stalled state machine. While entries are pending, holds the applied index and when it was first observed.
 #[derive(Debug, Default)]
 pub(super) struct Applying(Option<(u64, Instant)>);
 
 impl Applying {
-    /// Whether applying goes on. `at`: index committed, index applied.
+    /// Returns `false` if committed entries are pending and `applied` has not advanced for [`APPLY_STALL_TIMEOUT`].
     fn judge(&mut self, (committed, applied): (u64, u64), now: Instant) -> bool {
         match self.0 {
             _ if applied >= committed => {
@@ -29,7 +29,9 @@ impl Applying {
 }
 
 impl Consensus {
-    /// Raft's own loop answers, and the state machine gets on. It waits for the answer: the caller says for how long.
+    /// Returns whether Raft's core loop responds and the state machine is making progress.
+    ///
+    /// Waits indefinitely for the core loop, so the caller must apply a timeout.
     pub async fn is_turning(&self) -> bool {
         let committed = self.inner.raft.with_raft_state(|state| state.local_committed().map_or(0, |id| id.index)).await;
         let Ok(committed) = committed else { return false };
@@ -44,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn applying_that_gets_nowhere_is_stuck() {
+    fn detects_stalled_apply() {
         let begun = Instant::now();
         let mut applying = Applying::default();
         let mut after = |seconds: u64, at| applying.judge(at, begun + Duration::from_secs(seconds));
         assert!(after(0, (7, 7)));
-        assert!(after(10, (9, 7)) && after(600, (9, 7)), "a long step");
-        assert!(after(605, (12, 8)) && after(1_200, (12, 8)), "it got on");
-        assert!(!after(1_206, (900, 8)), "more is committed and none of it applied");
+        assert!(after(10, (9, 7)) && after(600, (9, 7)), "a slow step is not a stall");
+        assert!(after(605, (12, 8)) && after(1_200, (12, 8)), "progress resets the timer");
+        assert!(!after(1_206, (900, 8)), "commits without applies are a stall");
         assert!(after(1_210, (900, 900)) && after(1_220, (901, 900)) && after(1_230, (901, 900)));
     }
 }

@@ -1,4 +1,4 @@
-//! openraft's type parameters, filled with ours, and its settings.
+//! openraft type parameters and configuration.
 
 use crate::raft::ConsensusConfig;
 use fairlead_proto::internal::v1::{Entry as LoggedEntry, Outcome};
@@ -19,13 +19,15 @@ openraft::declare_raft_types!(
         Node = MemberAddress,
 );
 
-/// What a log entry carries for the state machine, with the encoding that its proposer gave it. Shared: the log and
-/// replication to each follower read that, and none of them encodes it again; apply takes the entry itself.
+/// A state machine entry together with the bytes that its proposer encoded.
+///
+/// Clones share both. The log and every replication stream reuse the bytes without encoding again, and the state
+/// machine takes the decoded entry.
 #[derive(Clone, Debug)]
 pub struct Logged {
     encoded: Bytes,
     is_known: bool,
-    /// Until it is applied: the log holds many that are.
+    /// The decoded entry. Taken when it is applied, to save memory: the log caches many applied entries.
     entry: Arc<Mutex<Option<Box<LoggedEntry>>>>,
 }
 
@@ -36,10 +38,10 @@ impl PartialEq for Logged {
 }
 
 impl Logged {
-    /// From its encoding. A copy is kept: a slice would hold the whole message that it came in.
+    /// Decodes an entry. Copies the bytes, because a slice would keep the whole enclosing message alive.
     ///
     /// # Errors
-    /// It is no entry.
+    /// Fails if the bytes are not a valid entry.
     pub fn decode(encoded: &[u8]) -> Result<Self, prost::DecodeError> {
         Ok(Self::new(LoggedEntry::decode(encoded)?, Bytes::copy_from_slice(encoded)))
     }
@@ -53,28 +55,28 @@ impl Logged {
         self.entry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The entry, to be executed. Asked for once more it is decoded again.
+    /// Takes the decoded entry to apply it. Later calls decode the bytes again.
     ///
     /// # Errors
-    /// None: what was decoded once can be decoded.
+    /// Does not fail in practice, because the bytes are a valid encoding.
     pub fn take(&self) -> Result<LoggedEntry, prost::DecodeError> {
         let entry = self.lock().take();
         entry.map_or_else(|| LoggedEntry::decode(self.encoded.clone()), |entry| Ok(*entry))
     }
 
-    /// The trace that it belongs to; empty = none, or it is applied.
+    /// Returns the entry's W3C `traceparent`, or an empty string if it has none or was already taken.
     #[must_use]
     pub fn traceparent(&self) -> String {
         self.lock().as_ref().map(|entry| entry.traceparent.clone()).unwrap_or_default()
     }
 
-    /// The entry as its proposer encoded it.
+    /// Returns the entry as its proposer encoded it.
     #[must_use]
     pub fn encoded(&self) -> &Bytes {
         &self.encoded
     }
 
-    /// False: the command is of a newer version than this program.
+    /// Returns whether this binary recognizes the entry's command. It does not if the command is missing or too new.
     #[must_use]
     pub fn is_known(&self) -> bool {
         self.is_known
@@ -94,36 +96,36 @@ impl fmt::Display for Logged {
     }
 }
 
-/// What Raft's membership says of a member.
+/// A member's name and address, as stored in Raft's membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberAddress {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// host:port of its peer face.
+    /// The `host:port` of the member's peer API.
     pub peer_address: String,
 }
 
-/// Id of a log entry.
+/// The ID of a log entry.
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
-/// A vote.
+/// A Raft vote.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
-/// A log entry.
+/// A Raft log entry.
 pub type Entry = openraft::alias::EntryOf<TypeConfig>;
-/// A membership.
+/// The cluster's voters and learners.
 pub type Membership = openraft::Membership<u64, MemberAddress>;
-/// A membership with its log id.
+/// A membership and the ID of the log entry that set it.
 pub type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
-/// A snapshot's meta.
+/// Metadata of a Raft snapshot.
 pub type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 
-/// Id of a member: the first 53 bits of its name's SHA-256. The same on every member and at every start; never 0.
+/// Derives a member ID from the first 53 bits of the SHA-256 of `name`. The result is deterministic and never 0.
 #[must_use]
 pub fn member_id(name: &str) -> u64 {
     let hash = Sha256::digest(name.as_bytes()).iter().take(8).fold(0_u64, |sum, byte| (sum << 8) | u64::from(*byte));
     (hash >> 11).max(1)
 }
 
-/// openraft's settings for a member; one that lost its data doesn't elect.
+/// Builds the openraft configuration. Elections are disabled on a rejoining member.
 pub(super) fn raft_config(config: &ConsensusConfig, returning: bool) -> Result<openraft::Config, String> {
     let raft = openraft::Config {
         cluster_name: "fairlead".into(),
@@ -132,13 +134,15 @@ pub(super) fn raft_config(config: &ConsensusConfig, returning: bool) -> Result<o
         election_timeout_max: config.election_ms.1,
         enable_elect: !returning,
         enable_pre_vote: Some(true),
-        // A leader sends entries before it has stored them itself. One that restarts without them would give their ids, of
-        // the same term, to other entries: it leads again only by votes, in a new term (see `suspicion`).
+        // A leader replicates entries before it has stored them itself. If it restarted without them and resumed its
+        // term, it would reuse their log IDs for other entries. It must therefore win an election in a new term, which
+        // fast failover starts immediately.
         enable_leader_restore: Some(mutant::is_on(Mutant::LeaderRestore)),
-        // A leader that hears no quorum falls silent now and then, so that those who hear it but can't answer elect.
+        // A leader without a quorum pauses its heartbeats periodically, so that followers that can receive from it but
+        // not reply start an election.
         quorum_loss_probe_interval: Some(config.election_ms.1 * 2),
-        // A member that lost its data is fed from the beginning. Safe only because such a member doesn't vote (see
-        // `returning`) and any other loss refuses to start.
+        // Replicate from the start to a member that lost its data. This is safe only because a rejoining member does
+        // not vote, and a member with any other data loss fails to start.
         allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: config.keep_entries,

@@ -1,8 +1,9 @@
-//! Backups: a Raft snapshot's file, kept by whoever asked for it; and a new cluster made of one.
+//! Backup and restore. A backup has the format of a Raft snapshot file, and restoring it creates a new cluster.
 //!
-//! INVARIANT: a directory is restored whole or not at all; the new cluster's members know each other by the backup and the
-//! founding list, so that no member of the old cluster, and none that was not restored, mixes in. Its revision is far
-//! beyond the old one's and everything before is compacted: watchers and nodes are sent anew and never back in time.
+//! Invariant: a data directory is restored completely or not at all. The new cluster's fingerprint derives from the
+//! backup and the initial member list, which excludes members of the old cluster and members that were not restored.
+//! Its revision jumps far ahead and all history is compacted, so watchers and agents resynchronize and never go back in
+//! time.
 
 use crate::machine::Snapshot;
 use crate::machine::records::DecodeError;
@@ -24,70 +25,70 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// File that says what a directory was restored from; its text is part of the founding list.
+/// File that holds the restore ID, which is part of the cluster identity.
 const RESTORED: &str = "restored";
 
-/// Why nothing was restored.
+/// Error returned when a restore fails.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The backup.
+    /// The backup could not be read or is corrupt.
     #[error("{path}: {error}")]
     Backup {
-        /// Its file.
+        /// Path of the backup.
         path: PathBuf,
-        /// What is wrong.
+        /// The underlying error.
         error: io::Error,
     },
-    /// The directory.
-    #[error("can't restore into {path}: {error}")]
+    /// The data directory is not empty or could not be written.
+    #[error("failed to restore into {path}: {error}")]
     Directory {
-        /// Which.
+        /// Path of the directory.
         path: PathBuf,
-        /// Why.
+        /// The underlying error.
         error: io::Error,
     },
-    /// The new database.
+    /// The new database could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The records.
+    /// The backup's records do not form a valid state.
     #[error("the restored state is not consistent: {0}")]
     Decode(#[from] DecodeError),
-    /// The founding list.
+    /// `--initial-cluster` does not list this member.
     #[error("{0}")]
     Founding(String),
 }
 
-/// What a backup holds.
+/// Summary of a backup file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Contents {
-    /// Bytes of the file.
+    /// File size in bytes.
     pub bytes: u64,
-    /// SHA-256 of the file, hex.
+    /// Hex-encoded SHA-256 of the file.
     pub sha256: String,
-    /// Whose state it is.
+    /// ID of the cluster that was backed up.
     pub cluster_id: String,
-    /// Its revision.
+    /// Revision of the state.
     pub revision: u64,
-    /// Version of the machine's rules.
+    /// Machine version of the state.
     pub machine_version: u32,
-    /// Objects by kind, in Kubernetes' plural.
+    /// Object counts, keyed by the kind's plural resource name.
     pub objects: BTreeMap<String, usize>,
     /// Digest of the state.
     pub digest: String,
 }
 
-/// Writes a backup of a state; `position` is the term and index of the log that it reflects.
+/// Writes a backup of `snapshot`. `position` is the Raft term and log index that it reflects.
 ///
 /// # Errors
-/// The writer's.
+/// Returns any I/O error from `writer`.
 pub fn write(to: impl Write, view: &Snapshot, position: (u64, u64)) -> io::Result<()> {
     snapshot::encode(to, &meta(position, &[])?, view).map(drop)
 }
 
-/// Reads a backup whole and checks it.
+/// Reads and verifies a whole backup, and returns its summary.
 ///
 /// # Errors
-/// It can't be read, is damaged, or of a newer version.
+/// Fails if the file is unreadable, corrupt or written by a newer version.
 pub fn inspect(path: &Path) -> io::Result<Contents> {
     let (_, view, sha256) = read(path)?;
     let count = |kind: ObjectKind| (kind.plural().to_owned(), view.state.count_of(kind));
@@ -105,16 +106,17 @@ pub fn inspect(path: &Path) -> io::Result<Contents> {
 fn read(path: &Path) -> io::Result<(SnapshotMeta, Snapshot, String)> {
     let mut hasher = Sha256::new();
     io::copy(&mut File::open(path)?, &mut hasher)?;
-    // It lies nowhere aside: nothing is removed with the handle.
+    // With an empty temporary path, dropping the handle deletes nothing.
     let file = SnapshotFile::new(File::open(path)?, PathBuf::new())?;
     let (meta, view) = file.decode()?;
     Ok((meta, view, hex(&hasher.finalize())))
 }
 
-/// Makes a member's data directory of a backup.
+/// Creates the data directory of member `name` from a backup. Returns the new revision, which is the backup's plus
+/// `revision_bump`.
 ///
 /// # Errors
-/// [`RestoreError`]; then there is no directory.
+/// See [`RestoreError`]. On failure, `data_dir` is left unchanged.
 pub async fn restore(
     backup: &Path,
     data_dir: &Path,
@@ -123,10 +125,10 @@ pub async fn restore(
 ) -> Result<u64, RestoreError> {
     let directory = |error| RestoreError::Directory { path: data_dir.to_owned(), error };
     if !founders.iter().any(|(founder, _)| founder == name) {
-        return Err(RestoreError::Founding(format!("--initial-cluster does not name this member, {name}")));
+        return Err(RestoreError::Founding(format!("--initial-cluster does not list this member ({name})")));
     }
     if std::fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some()) {
-        let why = "it is not empty: a backup is restored into a directory of its own";
+        let why = "the directory is not empty; restore into a new or empty directory";
         return Err(directory(io::Error::new(io::ErrorKind::AlreadyExists, why)));
     }
     let (found, view, sha256) =
@@ -170,7 +172,7 @@ async fn fill(
     snapshot::write(file, &meta, view).map_err(directory)?;
     let identity = Identity { name: name.to_owned(), founding: founding(founders, Some(mark)) };
     let mut storage = Storage::open(staged, &identity)?;
-    // No term of the new cluster is one of the old.
+    // Start from the backup's term, so that the new cluster's elections use later terms.
     let vote: Vote = codec::to_vote(&wire::Vote { term: position.0, node_id: 0, committed: false });
     storage.log.save_vote(&vote).await.map_err(directory)?;
     let held = storage.held();
@@ -181,7 +183,7 @@ async fn fill(
     Ok(())
 }
 
-/// The founding list as it is marked in directories: sorted, and with the backup that its cluster was made of.
+/// Returns the cluster identity stored in each data directory: the sorted initial members, plus the restore ID if any.
 #[must_use]
 pub fn founding(list: &[(String, String)], mark: Option<&str>) -> String {
     let mut members: Vec<String> = list.iter().map(|(name, address)| format!("{name}={address}")).collect();
@@ -190,18 +192,18 @@ pub fn founding(list: &[(String, String)], mark: Option<&str>) -> String {
     mark.map_or(list.clone(), |mark| format!("{list} restored from {mark}"))
 }
 
-/// Marks a directory: what members know each other by is another from then on.
+/// Writes the restore ID of a data directory, which changes its cluster fingerprint.
 ///
 /// # Errors
-/// It can't be written.
+/// Fails if the file cannot be written.
 pub fn write_mark(data_dir: &Path, mark: &str) -> io::Result<()> {
     write_private(&data_dir.join(RESTORED), mark)
 }
 
-/// What a directory was restored from.
+/// Reads the restore ID of a data directory. Returns `None` if it was never restored or recovered.
 ///
 /// # Errors
-/// It can't be read.
+/// Fails if the file exists but cannot be read.
 pub fn mark(data_dir: &Path) -> io::Result<Option<String>> {
     match std::fs::read_to_string(data_dir.join(RESTORED)) {
         Ok(text) => Ok(Some(text.trim().to_owned())),
@@ -210,8 +212,8 @@ pub fn mark(data_dir: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// The state of a new cluster: beyond every revision of the old one, with nothing of its members, its window or what it
-/// remembered of requests.
+/// Derives a new cluster's state: raises the revision by `revision_bump`, and drops the members, the event history and
+/// the request deduplication sessions.
 fn moved_on(view: &Snapshot, bump: u64) -> Result<Snapshot, DecodeError> {
     let records = view.records().filter_map(|mut record| {
         match &mut record.kind {
@@ -262,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_is_what_it_was_and_no_byte_of_it_may_change() {
+    fn backup_round_trips_and_detects_any_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let view = world().snapshot;
@@ -280,12 +282,12 @@ mod tests {
         }
         for length in 0..bytes.len() {
             std::fs::write(&path, &bytes[..length]).unwrap();
-            assert!(inspect(&path).is_err(), "cut at {length}");
+            assert!(inspect(&path).is_err(), "truncated to {length} bytes");
         }
     }
 
     #[test]
-    fn a_restored_state_is_beyond_the_old_one_and_remembers_no_member() {
+    fn restore_bumps_revision_and_drops_members() {
         let old = world().snapshot;
         let new = moved_on(&old, 1_000).unwrap();
         assert_eq!(new.state.revision(), old.state.revision() + 1_000);
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_directory_is_restored_whole_or_not_at_all() {
+    async fn restore_is_all_or_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (backup, data) = (dir.path().join("backup"), dir.path().join("data"));
         let founders = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
@@ -308,6 +310,6 @@ mod tests {
         restore(&backup, &data, ("n1", &founders), 10).await.unwrap();
         let again = restore(&backup, &data, ("n1", &founders), 10).await.unwrap_err().to_string();
         assert!(again.contains("not empty"), "{again}");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "nothing staged is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the staging directory should be removed");
     }
 }

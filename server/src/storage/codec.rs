@@ -1,4 +1,5 @@
-//! Our own protobuf encodings of openraft's types, on disk and on the wire: openraft's are not frozen.
+//! Protobuf encodings of openraft's types for disk and network. They are defined here because openraft's own are not
+//! stable.
 
 use crate::raft::types::{Entry, LogId, Logged, MemberAddress, Membership, SnapshotMeta, StoredMembership, Vote};
 use fairlead_proto::internal::v1 as wire;
@@ -8,57 +9,57 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why bytes are not what they should be.
+/// Error returned when stored or received bytes cannot be decoded.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// Not a protobuf message.
-    #[error("{what} can't be decoded: {why}")]
+    /// The bytes are not a valid message.
+    #[error("failed to decode {what}: {why}")]
     Decode {
-        /// What it should be.
+        /// Name of the expected message.
         what: &'static str,
-        /// What prost says.
+        /// The decoder's error message.
         why: String,
     },
-    /// A field is missing.
+    /// A required field of the named message is missing.
     #[error("{0} is missing a field")]
     Missing(&'static str),
-    /// The checksum does not match.
-    #[error("{0} fails its checksum")]
+    /// The checksum of the named record does not match.
+    #[error("{0} has an invalid checksum")]
     Checksum(&'static str),
 }
 
 type LeaderId = openraft::alias::LeaderIdOf<crate::raft::types::TypeConfig>;
 
-/// Bytes of a message.
+/// Decodes a protobuf message. `what` names it in the error.
 pub fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
     T::decode(bytes).map_err(|error| CodecError::Decode { what, why: error.to_string() })
 }
 
-/// To the wire form.
+/// Converts a [`LogId`] to its protobuf form.
 #[must_use]
 pub fn log_id(id: &LogId) -> wire::LogId {
     wire::LogId { term: id.leader_id.term, node_id: id.leader_id.node_id, index: id.index }
 }
 
-/// From the wire form.
+/// Converts a [`LogId`] from its protobuf form.
 #[must_use]
 pub fn to_log_id(id: &wire::LogId) -> LogId {
     LogId::new(LeaderId::new(id.term, id.node_id), id.index)
 }
 
-/// To the wire form.
+/// Converts a [`Vote`] to its protobuf form.
 #[must_use]
 pub fn vote(vote: &Vote) -> wire::Vote {
     wire::Vote { term: vote.leader_id.term, node_id: vote.leader_id.node_id, committed: vote.committed }
 }
 
-/// From the wire form.
+/// Converts a [`Vote`] from its protobuf form.
 #[must_use]
 pub fn to_vote(vote: &wire::Vote) -> Vote {
     Vote { leader_id: LeaderId::new(vote.term, vote.node_id), committed: vote.committed }
 }
 
-/// To the wire form.
+/// Converts a [`Membership`] to its protobuf form.
 #[must_use]
 pub fn membership(membership: &Membership) -> wire::Membership {
     wire::Membership {
@@ -78,10 +79,10 @@ pub fn membership(membership: &Membership) -> wire::Membership {
     }
 }
 
-/// From the wire form.
+/// Converts a [`Membership`] from its protobuf form.
 ///
 /// # Errors
-/// A membership that openraft does not take (an empty configuration, a voter without a node).
+/// Fails if openraft rejects the membership, for example for an empty voter set or a voter without an address.
 pub fn to_membership(membership: &wire::Membership) -> Result<Membership, CodecError> {
     if membership.configs.is_empty() && membership.nodes.is_empty() {
         return Ok(Membership::default());
@@ -95,7 +96,7 @@ pub fn to_membership(membership: &wire::Membership) -> Result<Membership, CodecE
     Membership::new(configs, nodes).map_err(|error| CodecError::Decode { what: "membership", why: error.to_string() })
 }
 
-/// To the wire form.
+/// Converts a [`StoredMembership`] to its protobuf form.
 #[must_use]
 pub fn stored_membership(stored: &StoredMembership) -> wire::StoredMembership {
     wire::StoredMembership {
@@ -104,16 +105,16 @@ pub fn stored_membership(stored: &StoredMembership) -> wire::StoredMembership {
     }
 }
 
-/// From the wire form.
+/// Converts a [`StoredMembership`] from its protobuf form.
 ///
 /// # Errors
-/// As [`to_membership`].
+/// See [`decode_membership`].
 pub fn to_stored_membership(stored: &wire::StoredMembership) -> Result<StoredMembership, CodecError> {
     let inner = to_membership(&stored.membership.clone().unwrap_or_default())?;
     Ok(StoredMembership::new(stored.log_id.as_ref().map(to_log_id), inner))
 }
 
-/// To the wire form.
+/// Converts an [`Entry`] to its protobuf form.
 #[must_use]
 pub fn entry(entry: &Entry) -> wire::LogEntry {
     let payload = match &entry.payload {
@@ -124,10 +125,11 @@ pub fn entry(entry: &Entry) -> wire::LogEntry {
     wire::LogEntry { log_id: Some(log_id(&entry.log_id)), payload: Some(payload) }
 }
 
-/// From the wire form.
+/// Converts an [`Entry`] from its protobuf form.
 ///
 /// # Errors
-/// A payload of a kind that this version doesn't know: the member must stop, not skip it.
+/// Fails if the entry is malformed or this version does not know its payload type. The member must then stop rather
+/// than skip the entry.
 pub fn to_entry(entry: wire::LogEntry) -> Result<Entry, CodecError> {
     let id = entry.log_id.as_ref().map(to_log_id).ok_or(CodecError::Missing("log entry"))?;
     let payload = match entry.payload.ok_or(CodecError::Missing("log entry"))? {
@@ -140,7 +142,7 @@ pub fn to_entry(entry: wire::LogEntry) -> Result<Entry, CodecError> {
     Ok(Entry { log_id: id, payload })
 }
 
-/// A snapshot's meta to the wire form.
+/// Converts a [`SnapshotMeta`] to its protobuf form.
 #[must_use]
 pub fn snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
     wire::SnapshotMeta {
@@ -150,10 +152,10 @@ pub fn snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
     }
 }
 
-/// A snapshot's meta from the wire form.
+/// Converts a [`SnapshotMeta`] from its protobuf form.
 ///
 /// # Errors
-/// As [`to_membership`].
+/// See [`decode_membership`].
 pub fn to_snapshot_meta(meta: &wire::SnapshotMeta) -> Result<SnapshotMeta, CodecError> {
     Ok(SnapshotMeta {
         last_log_id: meta.last_log_id.as_ref().map(to_log_id),
@@ -161,23 +163,23 @@ pub fn to_snapshot_meta(meta: &wire::SnapshotMeta) -> Result<SnapshotMeta, Codec
     })
 }
 
-/// A log record: checksum over index and entry, then the entry.
+/// Encodes an on-disk log record: a checksum over the index and the entry, followed by the entry.
 #[must_use]
 pub fn log_record(index: u64, one: &Entry) -> Vec<u8> {
     let entry = entry(one);
     let mut record = Vec::with_capacity(SUM + entry.encoded_len());
     record.resize(SUM, 0);
-    // A vector takes any number of bytes: the result can't be an error.
+    // Encoding into a `Vec` cannot fail.
     let _ = entry.encode(&mut record);
     let (sum, bytes) = record.split_at_mut(SUM);
     sum.copy_from_slice(&checksum(index, bytes));
     record
 }
 
-/// The entry of a log record.
+/// Verifies and decodes the on-disk log record stored at `index`.
 ///
 /// # Errors
-/// Checksum or encoding.
+/// Fails if the checksum or index does not match, or the entry cannot be decoded.
 pub fn to_log_record(index: u64, record: &[u8]) -> Result<Entry, CodecError> {
     let Some((sum, bytes)) = record.split_first_chunk::<SUM>() else {
         return Err(CodecError::Missing("log record"));
@@ -189,7 +191,7 @@ pub fn to_log_record(index: u64, record: &[u8]) -> Result<Entry, CodecError> {
     if found.log_id.index == index { Ok(found) } else { Err(CodecError::Checksum("log record")) }
 }
 
-/// Bytes of a record's checksum.
+/// Length of a log record's checksum in bytes.
 const SUM: usize = 8;
 
 fn checksum(index: u64, bytes: &[u8]) -> [u8; SUM] {
@@ -208,33 +210,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_log_record_decodes_to_itself_and_any_flipped_bit_is_seen(index in 1_u64.., term in any::<u64>(), node in any::<u64>(), at in any::<u64>(), flip in any::<prop::sample::Index>()) {
+        fn log_record_round_trips_and_detects_bit_flips(index in 1_u64.., term in any::<u64>(), node in any::<u64>(), at in any::<u64>(), flip in any::<prop::sample::Index>()) {
             let data = wire::Entry { at_ms: at, ..wire::Entry::default() };
-            let one = Entry { log_id: LogId::new(LeaderId::new(term, node), index), payload: EntryPayload::Normal(Logged::from(data)) };
-            let record = log_record(index, &one);
-            prop_assert_eq!(&to_log_record(index, &record).unwrap().log_id, &one.log_id);
+            let original = Entry { log_id: LogId::new(LeaderId::new(term, node), index), payload: EntryPayload::Normal(Logged::from(data)) };
+            let record = log_record(index, &original);
+            prop_assert_eq!(&to_log_record(index, &record).unwrap().log_id, &original.log_id);
             prop_assert!(to_log_record(index ^ 1, &record).is_err());
-            let mut bad = record.clone();
-            let at = flip.index(bad.len());
-            bad[at] ^= 1;
-            prop_assert!(to_log_record(index, &bad).is_err());
+            let mut corrupted = record.clone();
+            let at = flip.index(corrupted.len());
+            corrupted[at] ^= 1;
+            prop_assert!(to_log_record(index, &corrupted).is_err());
         }
 
         #[test]
-        fn an_entry_is_stored_and_sent_as_its_proposer_encoded_it(at in any::<u64>(), newer in proptest::collection::vec(any::<u8>(), 0..40)) {
-            // Field 99 is of a version to come.
+        fn entry_encoding_preserves_unknown_fields(at in any::<u64>(), newer in proptest::collection::vec(any::<u8>(), 0..40)) {
+            // Field 99 simulates a field added by a future version.
             let mut bytes = wire::Entry { at_ms: at, ..wire::Entry::default() }.encode_to_vec();
             prost::encoding::bytes::encode(99, &newer, &mut bytes);
             let logged = Logged::decode(&bytes).unwrap();
             let id = LogId::new(LeaderId::new(1, 2), 3);
             let record = log_record(3, &Entry { log_id: id, payload: EntryPayload::Normal(logged) });
-            let EntryPayload::Normal(read) = to_log_record(3, &record).unwrap().payload else { panic!("not normal") };
+            let EntryPayload::Normal(read) = to_log_record(3, &record).unwrap().payload else { panic!("expected a normal entry") };
             prop_assert_eq!(&read.encoded()[..], &bytes[..]);
             prop_assert_eq!(read.take().unwrap().at_ms, at);
         }
 
         #[test]
-        fn any_bytes_decode_or_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = to_log_record(1, &bytes);
         }
     }

@@ -1,7 +1,8 @@
-//! The window of events in the store: those that were applied together are one record, a run, under the revision of the last. A key
-//! costs RocksDB more than an event's bytes do, once when it comes and once when it goes.
+//! On-disk event history. Events that were applied together are stored as one record, called a run, keyed by the
+//! revision of its last event. Inserting and later deleting a key costs RocksDB more than an event's bytes do.
 //!
-//! INVARIANT: a run leaves the store in the batch in which its last event leaves the window. Loading passes over its others.
+//! Invariant: a run is deleted in the batch that compacts its last event out of the history. Loading skips any of its
+//! events that are already compacted.
 
 use crate::machine::Change;
 use crate::storage::codec::{self, CodecError};
@@ -11,18 +12,19 @@ use fairlead_proto::internal::v1::{StoredEvent, StoredRun};
 use fairlead_proto::wire::begin_field;
 use std::collections::VecDeque;
 
-/// Tag of a [`StoredRun`]'s events.
+/// Protobuf field number of the events in a [`StoredRun`].
 const EVENTS: u32 = 15;
-/// Events of a run, and its bytes, give or take an event.
+/// Maximum number of events in a run.
 const RUN: u64 = 64;
+/// A run ends with the event that takes it to this many bytes.
 const RUN_BYTES: usize = 64 * 1024;
 
-/// The runs of one generation.
+/// Groups the events of one state generation into runs.
 pub(super) struct Runs {
     generation: u64,
-    /// Last revisions of those that are stored, in order.
+    /// Last revision of each stored run, in ascending order.
     stored: VecDeque<u64>,
-    /// The one in the making, and its last revision.
+    /// The encoded run being built, and its last revision.
     open: (Vec<u8>, u64),
 }
 
@@ -31,7 +33,7 @@ impl Runs {
         Self { generation, stored, open: (Vec::new(), 0) }
     }
 
-    /// Adds the next event.
+    /// Appends the next event, and adds the run to `writes` if it is full.
     pub(super) fn add(&mut self, change: &Change, writes: &mut Vec<Write>) {
         let (event, (run, last)) = (change.encode_stored(), &mut self.open);
         begin_field(EVENTS, event.len(), run);
@@ -42,7 +44,7 @@ impl Runs {
         }
     }
 
-    /// Ends a batch, after which the window begins behind `compacted`.
+    /// Flushes the pending run and deletes the runs that end at or before revision `compacted`.
     pub(super) fn end(&mut self, compacted: u64, writes: &mut Vec<Write>) {
         self.close(writes);
         while let Some(gone) = self.stored.pop_front_if(|last| *last <= compacted) {
@@ -61,7 +63,7 @@ impl Runs {
     }
 }
 
-/// The events of a record: a run, or one alone, as installed snapshots and earlier formats have them.
+/// Decodes an event record: either a run, or a single event as written by snapshot installs and older formats.
 pub(super) fn decode(record: &[u8]) -> Result<Vec<StoredEvent>, CodecError> {
     let StoredRun { events } = codec::decode("event", record)?;
     Ok(if events.is_empty() { vec![codec::decode("event", record)?] } else { events })

@@ -1,20 +1,20 @@
-//! Every stored key.
+//! The RocksDB key layout.
 //!
 //! | column family | key | value |
 //! |---|---|---|
-//! | `meta` | `format` | u64 BE: version of everything stored; a newer one is refused |
-//! | `meta` | `identity` | name, founding list |
-//! | `meta` | `returning` | present: this member lost its data and doesn't vote before it has it again |
-//! | `meta` | `vote` | Vote, synced before it is answered |
-//! | `meta` | `purged` | LogId; written before the entries go |
-//! | `meta` | `generation` | u64 BE: which generation of `state` counts (the staged switch of a snapshot install) |
+//! | `meta` | `format` | u64 BE: storage format version; a newer one is rejected |
+//! | `meta` | `identity` | member name and cluster identity |
+//! | `meta` | `returning` | present while this member is rejoining after data loss and must not vote |
+//! | `meta` | `vote` | Vote, synced before responding |
+//! | `meta` | `purged` | LogId of the last purged entry, written atomically with the deletion |
+//! | `meta` | `generation` | u64 BE: active generation of `state`; a snapshot install switches it |
 //! | `log` | index, u64 BE | checksum, LogEntry |
 //! | `state` | generation, `m` | StateMeta |
 //! | `state` | generation, `a` | LogId of the last applied entry |
 //! | `state` | generation, `c` | StoredMembership |
 //! | `state` | generation, `d` | digest of the state, hex |
 //! | `state` | generation, `o`, kind, namespace, 0, name | Object |
-//! | `state` | generation, `e`, revision BE | StoredRun that ends with this revision, or its StoredEvent alone |
+//! | `state` | generation, `e`, revision BE | StoredRun that ends at this revision, or a single StoredEvent |
 //! | `state` | generation, `s`, client | Session, without its writes |
 //! | `state` | generation, `w`, client, 0, sequence BE | Session of one write |
 //! | `state` | generation, `l`, node | LeaseEpoch |
@@ -22,57 +22,57 @@
 
 use fairlead_proto::model::Key;
 
-/// Column family of what is not log and not state.
+/// Column family for metadata such as the vote and the format version.
 pub const META: &str = "meta";
-/// Column family of log entries.
+/// Column family for Raft log entries.
 pub const LOG: &str = "log";
-/// Column family of the state.
+/// Column family for the state machine.
 pub const STATE: &str = "state";
 
-/// Version of what is stored.
+/// Key of the storage format version.
 pub const FORMAT: &[u8] = b"format";
-/// Set while a member that lost its data has not got it back.
+/// Key that is present while this member is rejoining after data loss.
 pub const RETURNING: &[u8] = b"returning";
-/// Whose data this is.
+/// Key of the member name and cluster identity that own this database.
 pub const IDENTITY: &[u8] = b"identity";
-/// The vote.
+/// Key of the Raft vote.
 pub const VOTE: &[u8] = b"vote";
-/// Last purged log id.
+/// Key of the last purged log ID.
 pub const PURGED: &[u8] = b"purged";
-/// Generation in force.
+/// Key of the active state generation.
 pub const GENERATION: &[u8] = b"generation";
 
-/// Tags of the state's records.
+/// Record type tags in the keys of the `state` column family.
 pub mod tag {
-    /// StateMeta.
+    /// The state's metadata (`StateMeta`).
     pub const META: u8 = b'm';
-    /// Last applied.
+    /// The last applied log ID.
     pub const APPLIED: u8 = b'a';
-    /// Membership.
+    /// The Raft membership.
     pub const MEMBERSHIP: u8 = b'c';
-    /// Digest.
+    /// The state's digest.
     pub const DIGEST: u8 = b'd';
-    /// Object.
+    /// An API object.
     pub const OBJECT: u8 = b'o';
-    /// Event.
+    /// A run of history events.
     pub const EVENT: u8 = b'e';
-    /// Dedupe session.
+    /// A client's request deduplication session.
     pub const SESSION: u8 = b's';
-    /// One remembered outcome of a session.
+    /// The cached outcome of one write in a session.
     pub const SESSION_WRITE: u8 = b'w';
-    /// Lease.
+    /// A node lease.
     pub const LEASE: u8 = b'l';
-    /// Who may do what.
+    /// An access control record.
     pub const ACCESS: u8 = b'x';
 }
 
-/// Key of a log entry.
+/// Returns the key of a log entry.
 #[must_use]
 pub fn log(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Key of a state record.
+/// Returns the key of a state record.
 #[must_use]
 pub fn state(generation: u64, tag: u8, rest: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(9 + rest.len());
@@ -82,20 +82,20 @@ pub fn state(generation: u64, tag: u8, rest: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Key of the events that end with a revision.
+/// Returns the key of the event run that ends at `last_revision`.
 #[must_use]
 pub fn events(generation: u64, last: u64) -> Vec<u8> {
     state(generation, tag::EVENT, &last.to_be_bytes())
 }
 
-/// Key of an object.
+/// Returns the key of an object.
 #[must_use]
 pub fn object(generation: u64, key: &Key) -> Vec<u8> {
     let head = [tag::OBJECT, u8::try_from(key.kind as i32).unwrap_or(0)];
     [&generation.to_be_bytes()[..], &head, key.namespace.as_bytes(), &[0], key.name.as_bytes()].concat()
 }
 
-/// Key of one remembered outcome.
+/// Returns the key of one cached write outcome.
 #[must_use]
 pub fn session_write(generation: u64, client: &str, sequence: u64) -> Vec<u8> {
     let mut rest = client.as_bytes().to_vec();

@@ -1,4 +1,4 @@
-//! Reading a data directory into memory at start. Anything that can't be read is a refusal, never an empty store.
+//! Loads the database into memory at startup. Unreadable data is an error and is never treated as an empty store.
 
 use crate::machine::{MACHINE_VERSION, Snapshot};
 use crate::raft::types::{Entry, LogId, StoredMembership, Vote};
@@ -11,56 +11,56 @@ use rocksdb::{Direction, IteratorMode, ReadOptions};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The log as stored.
+/// The Raft log as loaded from disk.
 #[derive(Default)]
 pub struct LoadedLog {
-    /// Its newest part.
+    /// Cache of the newest entries.
     pub recent: Recent,
-    /// Last purged.
+    /// ID of the last purged entry.
     pub purged: Option<LogId>,
-    /// The vote.
+    /// The saved vote.
     pub vote: Option<Vote>,
-    /// Bytes of its entries.
+    /// Total size of the entries.
     pub size: LogSize,
 }
 
 impl LoadedLog {
-    /// Nothing was ever appended or voted for.
+    /// Returns whether no entry or vote was ever stored.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.vote.is_none() && self.purged.is_none() && self.recent.is_empty()
     }
 }
 
-/// The state as stored.
+/// The state machine as loaded from disk.
 #[derive(Default)]
 pub struct LoadedState {
-    /// State and window.
+    /// The state and its event history.
     pub snapshot: Snapshot,
-    /// Last applied entry.
+    /// ID of the last applied entry.
     pub applied: Option<LogId>,
-    /// Membership in force.
+    /// The last applied membership.
     pub membership: StoredMembership,
-    /// Generation in force.
+    /// The active state generation.
     pub generation: u64,
-    /// Last revision of each record of events.
+    /// Last revision of each stored event run.
     pub runs: VecDeque<u64>,
 }
 
-/// Reads a u64 of the `meta` family.
+/// Reads a big-endian `u64` from the `meta` column family.
 ///
 /// # Errors
-/// RocksDB's, or another length.
+/// Fails on a RocksDB error or if the value is not 8 bytes long.
 pub fn number(database: &Database, key: &[u8]) -> Result<Option<u64>, String> {
     let found = database.get(keys::META, key)?;
     let number = found.map(|bytes| bytes.try_into().map(u64::from_be_bytes));
     number.transpose().map_err(|_| format!("{} is not 8 bytes", String::from_utf8_lossy(key)))
 }
 
-/// Reads and checks the whole log; the newest part stays in memory.
+/// Reads and verifies the whole log, caching its newest entries.
 ///
 /// # Errors
-/// What is damaged: a hole, a record that fails its checksum.
+/// Fails on a RocksDB error, a gap in the log or a corrupt record.
 pub fn log(database: &Database) -> Result<LoadedLog, String> {
     let purged = database.get(keys::META, keys::PURGED)?;
     let purged = purged
@@ -83,7 +83,7 @@ pub fn log(database: &Database) -> Result<LoadedLog, String> {
         let (key, value) = item.map_err(|error| error.to_string())?;
         let index = log_index(&key)?;
         if purged.is_some_and(|purged| index <= purged.index) {
-            return Err(format!("log entry {index} is below the purged one"));
+            return Err(format!("log entry {index} is at or below the last purged index"));
         }
         if expected != index {
             return Err(format!("log entry {expected} is missing"));
@@ -102,10 +102,11 @@ fn log_index(key: &[u8]) -> Result<u64, String> {
     Ok(u64::from_be_bytes(key))
 }
 
-/// Entries of a range, each checked, and their bytes; stops at a hole and at `limit` bytes, but not before the first.
+/// Reads and verifies the entries in `range`, and returns them with their size in bytes. Stops at a gap or once
+/// `max_bytes` is reached, so the last entry may exceed the limit.
 ///
 /// # Errors
-/// RocksDB's, or a record that fails its checksum.
+/// Fails on a RocksDB error or a corrupt record.
 pub fn entries(database: &Database, range: Range<u64>, limit: usize) -> Result<(Vec<Entry>, usize), String> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(keys::log(range.end).to_vec());
@@ -126,16 +127,16 @@ pub fn entries(database: &Database, range: Range<u64>, limit: usize) -> Result<(
     Ok((found, bytes))
 }
 
-/// Reads the state of the generation in force and checks its digest.
+/// Reads the active generation of the state and verifies its digest.
 ///
 /// # Errors
-/// What is damaged, or written by a newer version.
+/// Fails if the state is corrupt or was written by a newer version.
 pub fn state(database: &Database) -> Result<LoadedState, String> {
     let generation = number(database, keys::GENERATION)?.unwrap_or(0);
     let mut loaded = LoadedState { generation, ..LoadedState::default() };
     let (mut digest, mut failed) = (None, None);
     let family = database.family(keys::STATE)?;
-    // From the meta record to the end, then from the beginning: the window's events come after the objects that they share.
+    // Scan from the meta record to the end, then wrap around, so that events load after the objects that they share.
     let meta = keys::state(generation, keys::tag::META, &[]);
     let (first, end) = (keys::state(generation, 0, &[]), (generation + 1).to_be_bytes());
     let within = |from: &[u8], to: &[u8]| {
@@ -144,7 +145,7 @@ pub fn state(database: &Database) -> Result<LoadedState, String> {
         database.db.iterator_cf_opt(&family, options, IteratorMode::From(from, Direction::Forward))
     };
     let mut items = within(&meta, &end).chain(within(&first, &meta));
-    // One record at a time: all of them beside the state would be twice the memory.
+    // Stream the records: holding all of them alongside the state would double memory use.
     let mut read_next = || -> Result<Option<Vec<Kind>>, String> {
         for item in items.by_ref() {
             let (key, value) = item.map_err(|error| error.to_string())?;
@@ -200,7 +201,7 @@ fn record(tag: u8, value: &[u8]) -> Result<Kind, String> {
         keys::tag::LEASE => Kind::Lease(read("lease", value)?),
         keys::tag::ACCESS => Kind::Access(read("access record", value)?),
         other => {
-            return Err(format!("a state record has the unknown tag {other}: was it written by a newer version?"));
+            return Err(format!("a state record has unknown tag {other}; it may have been written by a newer version"));
         }
     })
 }
@@ -209,16 +210,18 @@ fn read<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result
     codec::decode(what, bytes).map_err(|error| error.to_string())
 }
 
-/// A state whose machine version is beyond ours must not be continued: we would execute its entries differently.
+/// Checks that this binary supports the state's machine version. Otherwise it would apply entries differently from its
+/// peers.
 ///
 /// # Errors
-/// It is beyond ours.
+/// Fails if the version is newer than [`MACHINE_VERSION`].
 pub fn executable(snapshot: &Snapshot) -> Result<(), String> {
     let version = snapshot.state.machine_version();
     if version <= MACHINE_VERSION {
         return Ok(());
     }
     Err(format!(
-        "the cluster has machine version {version}, this program executes up to {MACHINE_VERSION}: start the newer fairlead on this member"
+        "the cluster uses machine version {version}, but this binary supports only up to {MACHINE_VERSION}; \
+             upgrade fairlead on this member"
     ))
 }

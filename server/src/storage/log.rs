@@ -1,8 +1,8 @@
-//! Raft's log: appended and synced through the writer; its newest part is also held in memory, where replication and
-//! apply read it.
+//! The Raft log. Entries are appended and synced through the [`Writer`]. The newest are also cached in memory for
+//! replication and apply.
 //!
-//! INVARIANT: no holes. What memory holds is the newest contiguous part of the log and at most [`CACHE_BYTES`] beyond
-//! what is not yet written; anything older is read from disk and checked.
+//! Invariant: the log has no gaps. The cache holds a contiguous tail of it, and exceeds [`CACHE_BYTES`] only for
+//! entries that are not written yet. Older entries are read from disk and verified.
 
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::load::LoadedLog;
@@ -23,45 +23,46 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Encoded bytes of entries held in memory, where they take several times as much. A follower further behind than that is fed from disk.
+/// Limit on the encoded size of cached entries; their actual memory use is several times larger. A follower that lags
+/// further behind is served from disk.
 pub const CACHE_BYTES: usize = 2 * 1024 * 1024;
-/// Bytes of entries read at once, give or take one: bounds a replication message and a step of apply.
+/// Soft limit on the bytes read at once, which bounds a replication message and an apply batch.
 const READ_BYTES: usize = 2 * 1024 * 1024;
 
-/// The log.
+/// The Raft log store.
 #[derive(Clone)]
 pub struct LogStore {
     writer: Writer,
     database: Arc<Database>,
     recent: Arc<Mutex<Recent>>,
-    /// Last index that is written; set by the writer.
+    /// Last index written to disk. Updated by the writer thread.
     written: Arc<AtomicU64>,
-    /// Bytes of its entries.
+    /// Total size of the entries.
     pub(crate) size: Arc<LogSize>,
 }
 
-/// The newest part of the log.
+/// In-memory cache of the log's tail, its bounds and the vote.
 #[derive(Default)]
 pub struct Recent {
     entries: BTreeMap<u64, (Entry, usize)>,
     bytes: usize,
-    /// Index of the log's first entry, held here or not.
+    /// Index of the log's first entry, whether or not it is cached.
     first: u64,
     pub(super) last: Option<LogId>,
     purged: Option<LogId>,
     vote: Option<Vote>,
-    /// Counts truncations: a read from disk that ran beside one is done again.
+    /// Number of truncations so far. A disk read that overlaps one is retried.
     truncations: u64,
 }
 
 impl Recent {
-    /// No entry is held.
+    /// Returns whether no entries are cached.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// Adds the next entry, of so many bytes.
+    /// Appends the next entry, whose encoded size is `bytes`.
     pub fn push(&mut self, entry: Entry, bytes: usize) {
         if self.last.is_none() {
             self.first = entry.log_id.index;
@@ -71,7 +72,7 @@ impl Recent {
         self.entries.insert(entry.log_id.index, (entry, bytes));
     }
 
-    /// Lets go of the oldest entries beyond the bound, as far as they are written.
+    /// Evicts the oldest entries until the cache fits in [`CACHE_BYTES`], but none after `written_index`.
     pub fn shrink(&mut self, written: u64) {
         while self.bytes > CACHE_BYTES
             && let Some(oldest) = self.entries.first_entry()
@@ -93,7 +94,7 @@ impl Recent {
         self.truncations += 1;
     }
 
-    /// Entries from an index on, up to a bound of bytes.
+    /// Returns the cached entries in `from..to` and their size, stopping once `max_bytes` is reached.
     fn take(&self, from: u64, to: u64, limit: usize) -> (Vec<Entry>, usize) {
         let mut bytes = 0;
         let mut taken = Vec::new();
@@ -112,7 +113,7 @@ impl Recent {
 }
 
 impl LogStore {
-    /// A log with what was loaded.
+    /// Creates a log store from the loaded log.
     #[must_use]
     pub fn new(database: Arc<Database>, writer: Writer, loaded: LoadedLog) -> Self {
         let written = loaded.recent.last.map_or(0, |id| id.index);
@@ -136,8 +137,8 @@ impl LogStore {
         self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Entries of a range, in order and without a gap; the first ones only if they are more than `limit` bytes, but at least
-    /// one.
+    /// Reads contiguous entries from `from..to`. Stops once `max_bytes` is reached, but returns at least one entry if
+    /// the range has any.
     async fn read(&self, from: u64, to: u64, limit: usize) -> io::Result<Vec<Entry>> {
         let (mut entries, mut bytes) = (Vec::<Entry>::new(), 0);
         let mut read: Option<Read> = None;
@@ -147,7 +148,8 @@ impl LogStore {
                 if let Some(Read { truncations, on_disk, found }) = read.take() {
                     let start = entries.first().map_or(on_disk.start, |first| first.log_id.index);
                     if recent.truncations != truncations || recent.first > start {
-                        // The log changed beside the read: what was read may be of both.
+                        // The log was truncated or purged during the read, so the result may be inconsistent. Start
+                        // over.
                         (entries, bytes) = (Vec::new(), 0);
                     } else {
                         let (more, size) = found.map_err(io::Error::other)?;
@@ -163,7 +165,7 @@ impl LogStore {
                 if next >= end || (bytes >= limit && !entries.is_empty()) {
                     return Ok(entries);
                 }
-                // Looked at anew after each read: memory lets go of its oldest entries at any time.
+                // Check again after each disk read, because the cache may have evicted entries meanwhile.
                 let held = recent.entries.keys().next().copied().unwrap_or(end);
                 if next >= held {
                     entries.extend(recent.take(next, to, limit - bytes).0);
@@ -178,7 +180,7 @@ impl LogStore {
     }
 }
 
-/// What was read from disk, and how the log was before.
+/// The result of a disk read, with the truncation count from before it started.
 struct Read {
     truncations: u64,
     on_disk: Range<u64>,
@@ -208,18 +210,18 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from, to, usize::MAX).await
     }
 
-    /// For replication. Nothing, if the first of them is purged: openraft sends what it gets as what follows `start - 1`,
-    /// and a follower that took later entries for those would have a hole in its log.
+    /// Reads a bounded batch for replication. Returns no entries if `start` was purged: openraft would send later
+    /// entries as if they followed `start - 1`, leaving a gap in the follower's log.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.read(start, end, READ_BYTES).await?;
         if entries.first().is_some_and(|first| first.log_id.index != start) {
-            tracing::warn!(start, "entries to replicate are purged already");
+            tracing::warn!(start, "the entries to replicate were already purged");
             return Ok(Vec::new());
         }
         Ok(entries)
     }
 
-    /// In steps of bounded size: a long range isn't held in memory at once.
+    /// Streams the range in bounded batches, so that a long range is never in memory at once.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -295,7 +297,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         let range = (keys::LOG, keys::log(from).to_vec(), keys::log(u64::MAX).to_vec());
         self.writer.write(Vec::new(), Some(range), true).await?;
-        // Everything submitted before is written now, so nothing raises this behind our back.
+        // All earlier appends are written by now, so the writer cannot raise this index concurrently.
         self.written.store(from.saturating_sub(1), Ordering::Release);
         Ok(())
     }
@@ -315,7 +317,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let purged = (keys::META, keys::PURGED.to_vec(), Some(bytes));
         let from = keys::log(0).to_vec();
         let range = (keys::LOG, from, keys::log(log_id.index + 1).to_vec());
-        // One batch: the mark and the deletion, both or neither.
+        // Write the purge marker and delete the entries in one atomic batch.
         self.writer.write(vec![purged], Some(range), false).await?;
         failpoint::pass(Point::Purged);
         Ok(())

@@ -1,12 +1,12 @@
-//! How many bytes the log's entries have, so that it is purged by bytes as well as by their number. Pure.
+//! Tracks the size of the Raft log, so that it can be purged by bytes as well as by entry count. Performs no I/O.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Entries are counted together up to so many bytes.
+/// Consecutive entries are counted in segments of about this many bytes.
 const STEP: u64 = 4 << 20;
 
-/// Bytes of the log's entries.
+/// Approximate size of the log, tracked per segment.
 #[derive(Default)]
 pub struct LogSize(Mutex<VecDeque<Step>>);
 
@@ -16,7 +16,7 @@ struct Step {
 }
 
 impl LogSize {
-    /// An entry was appended.
+    /// Records an appended entry.
     pub fn add(&self, index: u64, bytes: usize) {
         let (bytes, mut steps) = (bytes as u64, self.lock());
         match steps.back_mut().filter(|step| step.bytes < STEP) {
@@ -25,7 +25,7 @@ impl LogSize {
         }
     }
 
-    /// Entries up to this one are gone.
+    /// Records that the entries up to and including `index` were purged.
     pub fn purge(&self, index: u64) {
         let mut steps = self.lock();
         while steps.front().is_some_and(|step| step.last <= index) {
@@ -33,7 +33,7 @@ impl LogSize {
         }
     }
 
-    /// Entries from this one on are gone.
+    /// Records that the entries starting at `from` were truncated.
     pub fn truncate(&self, from: u64) {
         let mut steps = self.lock();
         while steps.len() > 1 && steps.get(steps.len() - 2).is_some_and(|before| before.last + 1 >= from) {
@@ -41,7 +41,7 @@ impl LogSize {
         }
     }
 
-    /// The last entry that must go for the log to take half of this, if it takes more.
+    /// If the log exceeds `max_bytes`, returns the last index to purge to shrink it to half of that.
     #[must_use]
     pub fn surplus(&self, most: u64) -> Option<u64> {
         let steps = self.lock();
@@ -65,10 +65,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_too_much_goes_from_the_oldest_on() {
+    fn purge_target_drops_oldest_segments() {
         let size = LogSize::default();
         (1..=100).for_each(|index| size.add(index, 1 << 20));
-        assert_eq!((size.surplus(100 << 20), size.surplus(99 << 20)), (None, Some(52)), "in steps of 4");
+        assert_eq!((size.surplus(100 << 20), size.surplus(99 << 20)), (None, Some(52)), "each segment holds 4 entries");
         size.purge(52);
         assert_eq!((size.surplus(48 << 20), size.surplus(40 << 20)), (None, Some(80)));
         size.truncate(61);

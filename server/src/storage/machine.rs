@@ -1,8 +1,8 @@
-//! Raft's state machine: the pure `machine::apply` in memory, publication, and one write batch for what it did.
+//! openraft's state machine: applies entries in memory, publishes the new state, and persists the changes in batches.
 //!
-//! INVARIANT: what is applied is committed, so the entries are durable on a majority; the batch follows them in the one
-//! WAL, and a crash before it means applying them again, with the same result. So nobody waits for it. A step costs what
-//! its entries changed, not what the state holds.
+//! Invariant: applied entries are committed, so they are already durable on a majority. Their batch follows them in the
+//! shared WAL, and if a crash loses it, they are applied again with the same result. Callers therefore do not wait for
+//! the batch. The cost of a batch depends on what its entries changed, not on the size of the state.
 
 use crate::machine::{Applied, Snapshot};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
@@ -27,35 +27,36 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use tracing::Span;
 
-/// Entries applied and written together.
+/// Maximum number of entries applied and written in one batch.
 const BATCH: usize = 512;
-/// Entries after which a snapshot is not put off any longer.
+/// Number of entries after which a snapshot is no longer postponed.
 const MOST_ENTRIES: u64 = 100_000;
-/// Entries between two digests that members compare, and how many of these are kept.
+/// Number of entries between the state digests that members compare.
 const DIGEST_EVERY: u64 = 64;
+/// Number of digests retained.
 const DIGESTS: usize = 32;
-/// Bytes written together, give or take an entry.
+/// Soft limit on the bytes written in one batch.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
 /// The newest published state and the log index it reflects.
 #[derive(Clone)]
 pub struct Published {
-    /// State and window.
+    /// The state and its event history.
     pub snapshot: Arc<Snapshot>,
     /// Last applied index.
     pub index: u64,
-    /// Digests of the state at earlier indices, the same ones on every member.
+    /// State digests at recent checkpoint indices, which are the same on every member.
     pub digests: Digests,
 }
 
-/// Indices and digests, in order.
+/// Pairs of log index and state digest, in ascending order.
 pub type Digests = Arc<VecDeque<(u64, String)>>;
 
-/// Tests: snapshot directory of a member whose state goes wrong.
+/// Test hook: the member with this snapshot directory makes its state diverge.
 #[cfg(test)]
 pub static HARMED: std::sync::Mutex<Option<std::path::PathBuf>> = std::sync::Mutex::new(None);
 
-/// The state machine.
+/// The Raft state machine.
 pub struct StateMachine {
     writer: Writer,
     snapshots: SnapshotStore,
@@ -64,23 +65,24 @@ pub struct StateMachine {
     membership: StoredMembership,
     generation: u64,
     runs: Runs,
-    /// Bytes and number of the entries applied since a snapshot was last begun.
+    /// Bytes and number of entries applied since the last snapshot was started.
     since: (u64, u64),
     digests: Digests,
     published: watch::Sender<Published>,
     traced: Arc<Traced>,
-    /// openraft's own tests apply entries that don't follow one another.
+    /// Allows non-contiguous entries, which openraft's test suite applies.
     pub(super) takes_holes: bool,
-    /// Spans of entries that are applied and not published.
+    /// Spans of entries that are applied but not published yet.
     spans: Vec<Span>,
-    /// The same without the index, sent first: whoever waited for an index finds it here too.
+    /// Publishes the state without its index. Updated before `published`, so that a task that waited for an index sees
+    /// at least that state here.
     views: watch::Sender<Arc<Snapshot>>,
 }
 
 type Answers = Vec<(openraft::storage::ApplyResponder<TypeConfig>, Outcome)>;
 
 impl StateMachine {
-    /// A machine with what was loaded.
+    /// Creates a state machine from the loaded state.
     #[must_use]
     pub fn new(writer: Writer, snapshots: SnapshotStore, loaded: LoadedState) -> Self {
         let first = Published {
@@ -106,19 +108,19 @@ impl StateMachine {
         }
     }
 
-    /// What is published, with and without its index.
+    /// Subscribes to the published state, with and without its log index.
     #[must_use]
     pub fn subscribe(&self) -> (watch::Receiver<Published>, watch::Receiver<Arc<Snapshot>>) {
         (self.published.subscribe(), self.views.subscribe())
     }
 
-    /// Which of the newest changes belong to a trace.
+    /// Returns the trace contexts of recently applied changes.
     #[must_use]
     pub fn traced(&self) -> Arc<Traced> {
         self.traced.clone()
     }
 
-    /// Begins the span of an entry that is applied next; it ends with its publication.
+    /// Starts the span of the entry being applied. The span ends when the entry is published.
     fn begin_span(&self, traceparent: &str) -> Span {
         if traceparent.is_empty() || !trace::is_on() {
             return Span::none();
@@ -128,7 +130,7 @@ impl StateMachine {
         trace::child(span, traceparent)
     }
 
-    /// Remembers an applied entry's trace for the deltas to come: also if this member itself exports nothing.
+    /// Saves an applied entry's trace context for later deltas, even if this member exports no traces itself.
     fn note_span(&mut self, span: Span, traceparent: String, applied: &Applied) {
         if traceparent.is_empty() {
             return;
@@ -152,7 +154,7 @@ impl StateMachine {
         self.published.send_replace(Published { snapshot, index, digests });
     }
 
-    /// Applies an entry in memory and adds what it did to a batch.
+    /// Applies an entry and records the state digest every [`DIGEST_INTERVAL`] entries.
     fn execute(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
         let index = entry.log_id.index;
         let applied = self.execute_one(entry, writes)?;
@@ -167,7 +169,7 @@ impl StateMachine {
         Ok(applied)
     }
 
-    /// What must never happen: this member applies what the others don't.
+    /// Test hook: applies an extra command so that this member diverges from its peers.
     #[cfg(test)]
     fn harm(&mut self) {
         use fairlead_proto::internal::v1::{Member, SetMember, command};
@@ -178,12 +180,13 @@ impl StateMachine {
         }
     }
 
+    /// Applies an entry in memory and appends its changes to `writes`.
     fn execute_one(&mut self, entry: Entry, writes: &mut Vec<Write>) -> io::Result<Applied> {
         let next = self.applied.map_or(0, |id| id.index + 1);
         if entry.log_id.index != next && !self.takes_holes {
-            // To go on would make this member differ from the others.
+            // Continuing would make this member diverge from its peers.
             return Err(io::Error::other(format!(
-                "log entry {} is to be applied where {next} should be: the log has a hole",
+                "gap in the log: got entry {} to apply, expected {next}",
                 entry.log_id.index
             )));
         }
@@ -197,9 +200,10 @@ impl StateMachine {
             }
             EntryPayload::Normal(logged) => {
                 if !logged.is_known() {
-                    // To skip it would make this member differ from those that know the command.
+                    // Skipping it would make this member diverge from those that know the command.
                     return Err(io::Error::other(format!(
-                        "log entry {} holds a command that this program does not know: start the newer fairlead on this member",
+                        "log entry {} contains a command that this binary does not support; upgrade fairlead \
+                             on this member",
                         entry.log_id.index
                     )));
                 }
@@ -216,7 +220,7 @@ impl StateMachine {
         }
     }
 
-    /// Adds what an entry changed to a batch.
+    /// Appends the database writes for an applied entry to `writes`.
     fn record(&mut self, applied: &Applied, writes: &mut Vec<Write>) {
         applied.changes.iter().for_each(|change| self.runs.add(change, writes));
         let generation = self.generation;
@@ -249,7 +253,7 @@ impl StateMachine {
         }
     }
 
-    /// What every batch ends with: meta, digest, last applied, membership.
+    /// Returns the writes that end every batch: state metadata, digest, membership and last applied log ID.
     fn closing(&self) -> Vec<Write> {
         let put = |tag, value: Vec<u8>| (keys::STATE, keys::state(self.generation, tag, &[]), Some(value));
         let membership = codec::stored_membership(&self.membership).encode_to_vec();
@@ -264,7 +268,7 @@ impl StateMachine {
         writes
     }
 
-    /// Publishes, answers, and then hands the batch over to be written: nobody waits for what that takes.
+    /// Publishes the state, responds to the proposers, and then queues the batch without waiting for it to be written.
     async fn settle(&mut self, mut writes: Vec<Write>, answers: Answers) -> io::Result<()> {
         self.publish();
         self.spans.clear();
@@ -277,7 +281,7 @@ impl StateMachine {
         self.writer.write_later(writes).await
     }
 
-    /// Writes a snapshot's state as a generation beside the one in force, and switches to it by one synced write.
+    /// Writes a snapshot's state as a new generation, then activates it with one synced write.
     async fn switch(&mut self, meta: &SnapshotMeta, installed: Snapshot) -> io::Result<()> {
         let (old, new) = (self.generation, self.generation + 1);
         let clear = (new.to_be_bytes().to_vec(), (new + 1).to_be_bytes().to_vec());
@@ -297,7 +301,7 @@ impl StateMachine {
         writes.push((keys::META, keys::GENERATION.to_vec(), pointer));
         self.writer.write(writes, None, true).await?;
         failpoint::pass(Point::Installed);
-        // A crash before this leaves the old generation to the next start.
+        // After a crash at this point, the next start deletes the old generation.
         let gone = (keys::STATE, old.to_be_bytes().to_vec(), new.to_be_bytes().to_vec());
         self.writer.write(Vec::new(), Some(gone), false).await
     }
@@ -334,8 +338,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    /// Not before the log has grown by as much as a snapshot is long: writing snapshots costs no more than writing the
-    /// log, however large the state is.
+    /// Postpones the snapshot until the log has grown by the size of the last one, so that snapshots cost no more I/O
+    /// than the log, however large the state is. `MAX_ENTRIES_BETWEEN_SNAPSHOTS` bounds the delay.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
         let (bytes, entries) = self.since;
         if !force && bytes < self.snapshots.length() && entries < MOST_ENTRIES {
@@ -346,7 +350,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.since = (0, 0);
-        // One consistent view of data and position, taken between two batches.
+        // This runs between batches, so the state and its log position are consistent.
         let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         self.snapshots.builder(meta, self.current.clone())
     }
@@ -356,10 +360,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let decoded = aside(move || read.decode()).await;
         let (found, installed) = decoded.map_err(io::Error::other)??;
         if found != *meta {
-            return Err(io::Error::other("the snapshot is not the one it is said to be"));
+            return Err(io::Error::other("the snapshot does not match its announced metadata"));
         }
         load::executable(&installed).map_err(io::Error::other)?;
-        // The file first: if it goes no further, the next start finds a snapshot ahead of the state and installs it.
+        // Store the file first. After a crash, the next start finds a snapshot ahead of the state and installs it.
         let store = self.snapshots.clone();
         let reflects = meta.last_log_id;
         let adopted = aside(move || store.adopt(&snapshot, reflects)).await;

@@ -1,7 +1,8 @@
-//! Durable state: one RocksDB with one WAL for log and state, and one file for the newest Raft snapshot.
+//! Durable storage: one RocksDB database, whose WAL is shared by the Raft log and the state, plus a file for the latest
+//! Raft snapshot. No other module uses `rocksdb`.
 //!
-//! INVARIANT: what survives a crash is a prefix. All writes go through one thread in order (`writer`), so an entry is in
-//! the WAL before its effect is. The only user of rocksdb.
+//! Invariant: a crash leaves a prefix of the writes. One writer thread performs them in order, so a log entry reaches
+//! the WAL before its effects do.
 
 pub mod backup;
 pub mod codec;

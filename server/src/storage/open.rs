@@ -1,4 +1,4 @@
-//! Opening a data directory: whose it is, whether it is whole, and what it holds. Refusing changes nothing in it.
+//! Opens a data directory: checks its owner and integrity, and loads its contents. A rejected directory keeps its data.
 
 use crate::storage::log::LogStore;
 use crate::storage::machine::StateMachine;
@@ -12,25 +12,29 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// Version of everything stored; a reader refuses a newer one. 2: events without their new state. 3: events in runs.
+/// Storage format version. A database with a newer one is rejected.
+///
+/// Version 2 stores events without their new state, and version 3 groups events into runs.
 const FORMAT_VERSION: u64 = 3;
-/// The log's writes fill a memtable of this size before it becomes a file.
+/// Size at which a memtable is flushed to a file.
 const WRITE_BUFFER: usize = 4 * 1024 * 1024;
-/// Files of that kind that are kept before they are merged: little is read, and much of what they hold is deleted by then.
+/// Number of level 0 files that triggers a compaction. It is high because reads are rare and much of the data is
+/// deleted by then.
 const UNSORTED: i32 = 12;
-/// Bytes read ahead of each file that is merged.
+/// Readahead for each file being compacted.
 const READ_AHEAD: usize = 128 * 1024;
-/// State and recent log are in memory: the disk is read at start, and for a follower that lags far behind.
+/// Block cache size. It is small because the state and the log's tail are in memory; the disk is read only at startup
+/// and for followers that lag far behind.
 const BLOCK_CACHE: usize = 2 * 1024 * 1024;
-/// Beyond this the oldest memtables are flushed, so that the WAL can be shortened: bounds disk and start-up time.
+/// WAL size above which the oldest memtables are flushed. This bounds disk use and startup time.
 const MAX_WAL: u64 = 128 * 1024 * 1024;
 
-/// Whose data a directory is.
+/// The member and cluster that own a data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The member's name.
     pub name: String,
-    /// The founding list, sorted: n1=host:port,…
+    /// The cluster identity. For an initial member, this is the sorted member list: `n1=host:port,…`.
     pub founding: String,
 }
 
@@ -40,70 +44,74 @@ impl Identity {
     }
 }
 
-/// Why a data directory can't be used.
+/// Error returned when a data directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The directory.
+    /// An I/O error occurred in the directory.
     #[error("can't use the data directory {path}: {error}")]
     Directory {
-        /// Which.
+        /// Path of the data directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// Another process has it open.
+    /// Another process has the database open.
     #[error(
-        "the data directory {0} is in use by another process: is this server running already? stop that one, or choose another --data-dir"
+        "the data directory {0} is in use by another process; stop the running server or choose another \
+             --data-dir"
     )]
     Locked(PathBuf),
-    /// Another member's or cluster's.
+    /// The directory belongs to another member or cluster.
     #[error(
-        "the data directory {path} belongs to {was}, this is {is}: give the server its own --name and --initial-cluster, or another --data-dir"
+        "the data directory {path} belongs to {was}, but this server is {is}; use the original --name and \
+             --initial-cluster, or another --data-dir"
     )]
     Foreign {
-        /// Which.
+        /// Path of the data directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The owner recorded in the directory.
         was: String,
-        /// Who opens it.
+        /// The member that tried to open it.
         is: String,
     },
-    /// Corrupt before the tail, or written by a newer version.
+    /// The data is corrupt, other than a torn WAL tail, or was written by a newer version.
     #[error(
-        "the data in {path} can't be read and is not touched: {why}; if it is damaged and the other members have a quorum, move the directory away and start again: this member then gets its data back from them before it votes"
+        "the data in {path} can't be read and was left unchanged: {why}; if it is damaged and the other \
+             members have a quorum, move the directory away and restart, and this member will recover its data \
+             from them before it votes"
     )]
     Damaged {
-        /// Which.
+        /// Path of the data directory.
         path: PathBuf,
-        /// What was found.
+        /// Description of the problem.
         why: String,
     },
 }
 
-/// RocksDB with our column families.
+/// The RocksDB database with Fairlead's column families.
 pub struct Database {
-    /// The database.
+    /// The RocksDB handle.
     pub db: rocksdb::DBWithThreadMode<MultiThreaded>,
-    /// Dropped after `db`, that is when it is closed.
+    /// Declared after `db`, so it is dropped only once the database is closed. See [`OpenTracker`].
     open: Arc<()>,
-    /// Tests: commits that still succeed. What fails after them is a crash or a broken disk.
+    /// Test hook: the number of commits that still succeed. Later ones fail, simulating a crash or a disk failure.
     #[cfg(test)]
     pub commits_left: std::sync::atomic::AtomicU64,
 }
 
 impl Database {
-    /// A column family.
+    /// Returns the handle of a column family.
     ///
     /// # Errors
-    /// It is missing, which opening excludes.
+    /// Fails if the column family does not exist. Opening the database creates all that Fairlead uses.
     pub fn family(&self, name: &str) -> Result<Arc<BoundColumnFamily<'_>>, String> {
         self.db.cf_handle(name).ok_or_else(|| format!("column family {name} is missing"))
     }
 
-    /// A value.
+    /// Reads the value of `key` from a column family.
     ///
     /// # Errors
-    /// RocksDB's.
+    /// Fails on a RocksDB error.
     pub fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>, String> {
         self.db.get_cf(&self.family(family)?, key).map_err(|error| error.to_string())
     }
@@ -118,12 +126,12 @@ impl Database {
     }
 }
 
-/// Tells whether a data directory is still open in this process; holds nothing itself.
+/// Reports whether a database is still open in this process, without keeping it open.
 #[derive(Clone)]
 pub struct Held(Weak<()>);
 
 impl Held {
-    /// True until log, state machine and writer have let go and the database is closed.
+    /// Returns `true` until the log, the state machine and the writer are dropped and the database is closed.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.0.strong_count() > 0
@@ -132,28 +140,28 @@ impl Held {
 
 /// An opened data directory.
 pub struct Storage {
-    /// Raft's log.
+    /// The Raft log.
     pub log: LogStore,
-    /// Raft's state machine.
+    /// The Raft state machine.
     pub machine: StateMachine,
-    /// Snapshots.
+    /// The snapshot directory.
     pub snapshots: SnapshotStore,
-    /// True if nothing was ever stored in it.
+    /// Whether the directory had no log, vote, state or snapshot when it was opened.
     pub pristine: bool,
-    /// Whether it is the returning member's, see [`Storage::set_returning`].
+    /// Whether this member is rejoining after data loss. See [`Storage::mark_rejoining`].
     pub returning: bool,
     pub(super) writer: Writer,
     held: Held,
-    /// Tests: to break it.
+    /// Lets tests inject faults into the database.
     #[cfg(test)]
     pub database: Weak<Database>,
 }
 
 impl Storage {
-    /// Opens a directory, making it if absent.
+    /// Opens a data directory, creating it if necessary.
     ///
     /// # Errors
-    /// [`OpenError`], in one clear sentence; nothing was changed.
+    /// See [`OpenError`]. A rejected directory keeps its log and state.
     pub fn open(path: &Path, identity: &Identity) -> Result<Self, OpenError> {
         let directory = |error| OpenError::Directory { path: path.to_owned(), error };
         std::fs::create_dir_all(path).map_err(directory)?;
@@ -166,7 +174,7 @@ impl Storage {
         let snapshots = SnapshotStore::open(path.join("snapshot")).map_err(damaged)?;
         let held_through = state.applied.max(snapshots.newest()).map(|id| id.index);
         if log.purged.map(|id| id.index) > held_through {
-            return Err(damaged("the log begins after what the state holds".into()));
+            return Err(damaged("entries are missing between the stored state and the start of the log".into()));
         }
         sweep(&database, state.generation).map_err(damaged)?;
         let pristine = log.is_empty() && state.applied.is_none() && snapshots.newest().is_none();
@@ -187,43 +195,43 @@ impl Storage {
         })
     }
 
-    /// Why storage writes nothing any more, once that is so.
+    /// Subscribes to the error that permanently stops storage writes. The value is `None` while storage is healthy.
     #[must_use]
     pub fn failure(&self) -> tokio::sync::watch::Receiver<Option<String>> {
         self.writer.failure()
     }
 
-    /// Whether the directory is still held.
+    /// Returns a tracker that reports whether the database is still open.
     #[must_use]
     pub fn held(&self) -> Held {
         self.held.clone()
     }
 
-    /// Notes durably that this member lost its data; the returned handle notes that it has it again.
+    /// Durably marks this member as rejoining after data loss. [`RejoinMarker::clear`] removes the mark.
     ///
     /// # Errors
-    /// The write's.
+    /// Fails if the write fails.
     pub async fn set_returning(&mut self) -> io::Result<()> {
         self.returning = true;
         let write = (keys::META, keys::RETURNING.to_vec(), Some(vec![1]));
         self.writer.write(vec![write], None, true).await
     }
 
-    /// What ends a return.
+    /// Returns a handle for clearing the rejoin mark later.
     #[must_use]
     pub fn end_of_return(&self) -> EndOfReturn {
         EndOfReturn(self.writer.clone())
     }
 }
 
-/// Ends a member's return, see [`Storage::set_returning`].
+/// Handle for clearing the mark set by [`Storage::mark_rejoining`].
 pub struct EndOfReturn(Writer);
 
 impl EndOfReturn {
-    /// Notes durably that this member has its data again.
+    /// Durably records that this member has recovered its data.
     ///
     /// # Errors
-    /// The write's.
+    /// Fails if the write fails.
     pub async fn note(&self) -> io::Result<()> {
         let write = (keys::META, keys::RETURNING.to_vec(), None);
         self.0.write(vec![write], None, true).await
@@ -234,15 +242,15 @@ pub(super) fn open_database(path: &Path) -> Result<Database, OpenError> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
-    // Only a record torn by a crash may be cut; anything damaged before it, or a WAL file gone, refuses to start.
+    // Tolerate only a final record torn by a crash. Earlier corruption or a missing WAL file prevents startup.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
     options.set_max_total_wal_size(MAX_WAL);
     options.set_keep_log_file_num(4);
-    // By default 2 MiB for each file that is merged.
+    // The default is 2 MiB per file being compacted.
     options.set_compaction_readahead_size(READ_AHEAD);
-    // One thread writes.
+    // There is only one writer thread.
     options.set_allow_concurrent_memtable_write(false);
     options.set_max_open_files(512);
     let family = family_options();
@@ -283,7 +291,7 @@ fn family_options() -> Options {
     options
 }
 
-/// Notes whose directory this is if it is new, refuses it if it is another's.
+/// Records the owner of a new database, or verifies the owner and format version of an existing one.
 fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Result<(), OpenError> {
     let path = path.to_owned();
     let damaged = |why: String| OpenError::Damaged { path: path.clone(), why };
@@ -291,12 +299,13 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
     if format.is_some_and(|format| format > FORMAT_VERSION) {
         let format = format.unwrap_or_default();
         return Err(damaged(format!(
-            "it has format {format}, this program reads up to {FORMAT_VERSION}: start the version that wrote it"
+            "it has storage format {format}, but this binary supports only up to {FORMAT_VERSION}; start the \
+                 version that wrote it"
         )));
     }
     match database.get(keys::META, keys::IDENTITY).map_err(damaged)? {
         Some(bytes) if bytes == identity.render().as_bytes() && format == Some(FORMAT_VERSION) => Ok(()),
-        // From now on an earlier program would misread it.
+        // Raise the format version, because an older binary would misread what is written from now on.
         Some(bytes) if bytes == identity.render().as_bytes() => {
             let mut batch = rocksdb::WriteBatch::default();
             let family = database.family(keys::META).map_err(damaged)?;
@@ -315,7 +324,7 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
         None => {
             let empty = |family| database.is_empty(family).map_err(damaged);
             if !empty(keys::META)? || !empty(keys::LOG)? || !empty(keys::STATE)? {
-                return Err(damaged("it does not say whose it is".into()));
+                return Err(damaged("the database has no identity record".into()));
             }
             let mut batch = rocksdb::WriteBatch::default();
             let family = database.family(keys::META).map_err(damaged)?;
@@ -326,7 +335,7 @@ fn check_identity(database: &Database, path: &Path, identity: &Identity) -> Resu
     }
 }
 
-/// Deletes what an install cut short left behind: every generation but the one in force.
+/// Deletes every state generation except the active one. An interrupted snapshot install can leave others behind.
 fn sweep(database: &Database, generation: u64) -> Result<(), String> {
     let family = database.family(keys::STATE)?;
     let mut stray = false;

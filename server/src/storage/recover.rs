@@ -1,8 +1,8 @@
-//! Single-survivor recovery: a stopped member's directory becomes that of the only member of the cluster.
+//! Single-survivor recovery: rewrites a stopped member's data directory to make it the cluster's only member.
 //!
-//! What only the lost members had is lost; what this one has of uncommitted writes becomes committed. The members know
-//! each other by another mark from then on, so that none of the old ones, should it come back, mixes in; it is told that it
-//! was removed by whoever remembers the old mark.
+//! Writes that only the lost members had are lost, and this member's uncommitted entries become committed. The cluster
+//! gets a new fingerprint, so that old members cannot rejoin. The old fingerprint is saved, so that an old member that
+//! comes back is notified of its removal.
 
 use crate::raft::joined::Joined;
 use crate::raft::peers::fingerprint;
@@ -18,49 +18,49 @@ use prost::Message as _;
 use std::io;
 use std::path::Path;
 
-/// File of old marks, one a line.
+/// File that lists the cluster's former fingerprints, one per line.
 const FORMER: &str = "former";
 
-/// What became of it.
+/// Summary of a recovery or its dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// The survivor.
+    /// Name of the surviving member.
     pub name: String,
-    /// Members that are so no longer.
+    /// Members that the recovery drops.
     pub lost: Vec<MemberAddress>,
-    /// Revision of what it had applied.
+    /// Revision of the survivor's applied state.
     pub revision: u64,
-    /// Entries of its log behind that, which count from now on.
+    /// Number of log entries after that state, which the recovery commits.
     pub unapplied: u64,
 }
 
-/// Looks at a stopped member's directory, and recovers it unless `look_only`.
+/// Makes the stopped member in `path` the cluster's only member. With `dry_run`, only reports what would happen.
 ///
 /// # Errors
-/// It is in use, damaged, or no member's; nothing was changed.
+/// Fails if the directory is in use, is damaged, contains no member's database or cannot be written.
 pub fn recover(path: &Path, look_only: bool) -> Result<Recovered, OpenError> {
     let damaged = |why: String| OpenError::Damaged { path: path.to_owned(), why };
     let failed = |error| OpenError::Directory { path: path.to_owned(), error };
     if !path.join("db").is_dir() {
-        return Err(damaged("there is no member's database in it".into()));
+        return Err(damaged("the directory contains no member database".into()));
     }
     let database = open::open_database(path)?;
     let identity = database.get(keys::META, keys::IDENTITY).map_err(damaged)?;
     let identity = String::from_utf8_lossy(&identity.unwrap_or_default()).into_owned();
-    let (name, founding) = identity.split_once('\n').ok_or_else(|| damaged("it does not say whose it is".into()))?;
+    let (name, founding) = identity.split_once('\n').ok_or_else(|| damaged("the database has no identity record".into()))?;
     let joined = Joined::read(path).map_err(failed)?.filter(|joined| joined.id != 0);
     let id = joined.as_ref().map_or_else(|| member_id(name), |joined| joined.id);
     let log = load::log(&database).map_err(damaged)?;
     let state = load::state(&database).map_err(damaged)?;
     let last = log.recent.last.or(log.purged).max(state.applied);
-    // What was applied is stored a little later, so the newest members may be in the log only.
+    // The applied state is persisted with a delay, so the newest membership may be only in the log.
     let unapplied = state.applied.map_or(0, |id| id.index + 1)..last.map_or(0, |id| id.index + 1);
     let (entries, _) = load::entries(&database, unapplied, usize::MAX).map_err(damaged)?;
     let logged = entries.into_iter().rev().filter_map(|entry| match entry.payload {
         EntryPayload::Membership(membership) => Some(membership),
         _ => None,
     });
-    // One without this member may be a change that was never decided: the newest that names it counts.
+    // A membership without this member may never have been committed, so use the newest one that includes it.
     let (known, own) = logged
         .chain([state.membership.membership().clone()])
         .find_map(|membership| {
@@ -68,7 +68,7 @@ pub fn recover(path: &Path, look_only: bool) -> Result<Recovered, OpenError> {
             let own = known.iter().find(|(known, _)| *known == id).map(|(_, node)| node.clone())?;
             Some((known, own))
         })
-        .ok_or_else(|| damaged(format!("{name} is no member by its own state and log")))?;
+        .ok_or_else(|| damaged(format!("{name} is not a member according to its own state and log")))?;
     let (index, applied) = (last.map_or(0, |id| id.index), state.applied.map_or(0, |id| id.index));
     let recovered = Recovered {
         name: name.to_owned(),
@@ -84,7 +84,7 @@ pub fn recover(path: &Path, look_only: bool) -> Result<Recovered, OpenError> {
             + 1;
     let entry = alone((term, id, index + 1), (&own.name, &own.peer_address)).map_err(|why| damaged(why.to_string()))?;
     let old = joined.as_ref().map_or_else(|| fingerprint(founding), |joined| joined.fingerprint.clone());
-    // First: if the rest fails, it is this member's own mark still, and tells nobody anything.
+    // Write this first. If a later step fails, the listed fingerprint is still the current one, which startup ignores.
     let marks = [former(path).map_err(failed)?, vec![old]].concat().join("\n");
     write_private(&path.join(FORMER), &marks).map_err(failed)?;
     let mark = uuid::Uuid::new_v4().simple().to_string()[..16].to_owned();
@@ -111,10 +111,10 @@ pub fn recover(path: &Path, look_only: bool) -> Result<Recovered, OpenError> {
     Ok(recovered)
 }
 
-/// By what the members of a directory knew each other before it was recovered.
+/// Reads the fingerprints that the cluster had before its recoveries.
 ///
 /// # Errors
-/// It can't be read.
+/// Fails if the file exists but cannot be read.
 pub fn former(data_dir: &Path) -> io::Result<Vec<String>> {
     match std::fs::read_to_string(data_dir.join(FORMER)) {
         Ok(marks) => Ok(marks.lines().map(str::to_owned).collect()),
@@ -123,7 +123,7 @@ pub fn former(data_dir: &Path) -> io::Result<Vec<String>> {
     }
 }
 
-/// The entry by which a member is the only one.
+/// Builds a membership entry that makes the given member the only one.
 fn alone((term, id, index): (u64, u64, u64), (name, address): (&str, &str)) -> Result<Entry, codec::CodecError> {
     let node = wire::MemberNode { id, name: name.to_owned(), peer_address: address.to_owned() };
     let membership = wire::Membership { configs: vec![wire::IdSet { ids: vec![id] }], nodes: vec![node] };

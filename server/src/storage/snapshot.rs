@@ -1,5 +1,7 @@
-//! A Raft snapshot: one file of magic (with the format's version), meta, every record of the state (window, sessions
-//! and leases included), SHA-256. Written and read in a stream: it is never in memory as bytes.
+//! The Raft snapshot file format: a magic string with the format version, the metadata, every state record (including
+//! history, sessions and leases), and a SHA-256 checksum.
+//!
+//! Files are written and read as streams, so an encoded snapshot is never in memory as a whole.
 
 use crate::machine::Snapshot;
 use crate::machine::access::access_key;
@@ -18,12 +20,13 @@ use std::sync::Arc;
 
 const MAGIC: &[u8] = b"FAIRLEAD-SNAPSHOT-1\n";
 const SUM: u64 = 32;
-/// Largest record: one object of either size in an event, with room.
+/// Maximum size of one record: enough for an event with the old and new versions of an object, with headroom.
 const MAX_RECORD: u64 = 64 * 1024 * 1024;
 const BUFFER: usize = 256 * 1024;
 
-/// A whole snapshot file, kept open: that another one takes its place on disk does not change what is read from it. A
-/// file that never became the current one is removed with its last handle.
+/// An open snapshot file. Replacing the file on disk does not affect reads through this handle.
+///
+/// A file that never became the current snapshot is deleted when its last handle is dropped.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile(Arc<Handle>);
 
@@ -31,53 +34,53 @@ pub struct SnapshotFile(Arc<Handle>);
 struct Handle {
     file: File,
     length: u64,
-    /// Where it lies while it is not the current one.
+    /// Path of the file until it becomes the current snapshot. Deleted on drop.
     aside: PathBuf,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // Gone already if it became the current one.
+        // The path no longer exists if the file became the current snapshot.
         let _ = std::fs::remove_file(&self.aside);
     }
 }
 
 impl SnapshotFile {
-    /// A file; `aside` is its name as long as it is not the current one (else a name that doesn't exist).
+    /// Wraps an open file. `temp_path` is deleted on drop, so pass a nonexistent path for a file that must be retained.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file's metadata cannot be read.
     pub fn new(file: File, aside: PathBuf) -> io::Result<Self> {
         let length = file.metadata()?.len();
         Ok(Self(Arc::new(Handle { file, length, aside })))
     }
 
-    /// Bytes.
+    /// Returns the file's length in bytes.
     #[must_use]
     pub fn length(&self) -> u64 {
         self.0.length
     }
 
-    /// The same file with its present length, as it has grown.
+    /// Updates the cached length after the file has grown.
     ///
     /// # Errors
-    /// The file system's; `InvalidInput` if there is another handle.
+    /// Fails on an I/O error, or with `InvalidInput` if the handle has been cloned.
     pub fn measured(self) -> io::Result<Self> {
         let mut handle = Arc::try_unwrap(self.0).map_err(|_| io::ErrorKind::InvalidInput)?;
         handle.length = handle.file.metadata()?.len();
         Ok(Self(Arc::new(handle)))
     }
 
-    /// Where it lies while it is not the current one.
+    /// Returns the path that the file has until it becomes the current snapshot.
     #[must_use]
     pub fn aside(&self) -> &Path {
         &self.0.aside
     }
 
-    /// A piece of it, shorter only at its end.
+    /// Reads `max_len` bytes at `offset`, or fewer at the end of the file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails on an I/O error.
     pub fn piece(&self, offset: u64, at_most: usize) -> io::Result<Vec<u8>> {
         let left = usize::try_from(self.0.length.saturating_sub(offset)).unwrap_or(usize::MAX);
         let mut piece = vec![0; left.min(at_most)];
@@ -85,7 +88,7 @@ impl SnapshotFile {
         Ok(piece)
     }
 
-    /// Its bytes from the beginning.
+    /// Returns a reader that starts at the beginning of the file.
     pub fn reader(&self) -> impl Read + use<> {
         self.position()
     }
@@ -94,10 +97,10 @@ impl SnapshotFile {
         Position { file: self.clone(), offset: 0 }
     }
 
-    /// Its meta, after its checksum was found right.
+    /// Verifies the checksum and returns the snapshot's metadata.
     ///
     /// # Errors
-    /// Damage, or a newer version's snapshot.
+    /// Fails if the file is unreadable, corrupt or written by a newer version.
     pub fn check(&self) -> io::Result<SnapshotMeta> {
         let mut reader = Reader::open(self)?;
         let meta = reader.meta()?;
@@ -106,10 +109,10 @@ impl SnapshotFile {
         Ok(meta)
     }
 
-    /// What it holds.
+    /// Verifies and decodes the snapshot's metadata and state.
     ///
     /// # Errors
-    /// Damage, or a newer version's snapshot.
+    /// Fails if the file is unreadable, corrupt or written by a newer version.
     pub fn decode(&self) -> io::Result<(SnapshotMeta, Snapshot)> {
         let mut reader = Reader::open(self)?;
         let meta = reader.meta()?;
@@ -122,7 +125,7 @@ impl SnapshotFile {
         if let Some(error) = failed {
             return Err(error);
         }
-        // What was read counts only if its checksum is right.
+        // Trust the decoded records only after verifying the checksum.
         io::copy(&mut reader, &mut io::sink())?;
         reader.finish()?;
         Ok((meta, snapshot.map_err(damaged)?))
@@ -133,10 +136,10 @@ fn damaged(why: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot can't be read: {why}"))
 }
 
-/// Writes a snapshot of one consistent view and syncs it.
+/// Writes a snapshot of `state` to `file` and syncs it.
 ///
 /// # Errors
-/// The file system's.
+/// Fails on an I/O error.
 pub fn write(file: File, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<File> {
     let to = encode(BufWriter::with_capacity(BUFFER, file), meta, view)?;
     let file = to.into_inner().map_err(io::IntoInnerError::into_error)?;
@@ -144,10 +147,10 @@ pub fn write(file: File, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<Fil
     Ok(file)
 }
 
-/// Writes a snapshot of one consistent view.
+/// Encodes a snapshot of `state` into `writer`.
 ///
 /// # Errors
-/// The writer's.
+/// Returns any I/O error from `writer`.
 pub fn encode<W: io::Write>(mut to: W, meta: &SnapshotMeta, view: &Snapshot) -> io::Result<W> {
     let mut hasher = Sha256::new();
     let mut put = |bytes: &[u8]| {
@@ -169,7 +172,7 @@ pub fn encode<W: io::Write>(mut to: W, meta: &SnapshotMeta, view: &Snapshot) -> 
     Ok(to)
 }
 
-/// Reads a file from a position of its own: several may read one file.
+/// A reader with its own offset, so that several can read one file concurrently.
 struct Position {
     file: SnapshotFile,
     offset: u64,
@@ -183,11 +186,11 @@ impl Read for Position {
     }
 }
 
-/// Reads a file up to its checksum.
+/// Reads and hashes a snapshot file up to its trailing checksum.
 struct Reader {
     from: BufReader<Position>,
     hasher: Sha256,
-    /// Bytes before the checksum that are not read yet.
+    /// Number of unread bytes before the checksum.
     left: u64,
 }
 
@@ -195,14 +198,14 @@ impl Reader {
     fn open(snapshot: &SnapshotFile) -> io::Result<Self> {
         let length = snapshot.length();
         let Some(body) = length.checked_sub(SUM).filter(|body| *body >= MAGIC.len() as u64) else {
-            return Err(damaged("it is too short"));
+            return Err(damaged("the file is too short"));
         };
         let mut reader =
             Self { from: BufReader::with_capacity(BUFFER, snapshot.position()), hasher: Sha256::new(), left: body };
         let mut magic = [0; MAGIC.len()];
         reader.read_exact(&mut magic)?;
         if magic != MAGIC {
-            return Err(damaged("it is none, or one of a newer version"));
+            return Err(damaged("the file is not a snapshot, or was written by a newer version"));
         }
         Ok(reader)
     }
@@ -212,7 +215,7 @@ impl Reader {
         codec::to_snapshot_meta(&meta).map_err(damaged)
     }
 
-    /// The next length-delimited message.
+    /// Reads the next length-delimited message.
     fn record<T: Message + Default>(&mut self) -> io::Result<T> {
         let mut length = 0_u64;
         for shift in (0..35).step_by(7) {
@@ -224,7 +227,7 @@ impl Reader {
             }
         }
         if length > self.left.min(MAX_RECORD) {
-            return Err(damaged("a record is longer than the file"));
+            return Err(damaged("a record has an invalid length"));
         }
         let mut bytes = vec![0; usize::try_from(length).map_err(damaged)?];
         self.read_exact(&mut bytes)?;
@@ -237,7 +240,7 @@ impl Reader {
         if self.left == 0 && self.hasher.finalize()[..] == sum {
             return Ok(());
         }
-        Err(damaged("it fails its checksum"))
+        Err(damaged("the checksum does not match"))
     }
 }
 
@@ -251,7 +254,7 @@ impl Read for Reader {
     }
 }
 
-/// The state's records as writes of a generation, in batches of about `bytes`.
+/// Converts the state's records into database writes for `generation`, in batches of about `batch_bytes`.
 pub fn batches(generation: u64, view: &Snapshot, bytes: usize) -> impl Iterator<Item = Vec<Write>> + '_ {
     let mut writes = view.records().filter_map(|record| record.kind).flat_map(move |kind| writes(generation, kind));
     std::iter::from_fn(move || {

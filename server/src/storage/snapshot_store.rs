@@ -1,7 +1,8 @@
-//! Where snapshot files lie: one is the current one, others are being written or received beside it.
+//! The snapshot directory. It holds the current snapshot, and temporary files for those being built or received.
 //!
-//! INVARIANT: the current one only ever gets newer, is whole and synced before it gets its name, and is either the old
-//! or the new one after a crash at any point. A damaged current one is an error, never "none".
+//! Invariant: the current snapshot is only replaced by a newer one, which is complete and synced before it is renamed
+//! into place. A crash at any point leaves either the old or the new one. A damaged snapshot is an error and is never
+//! treated as absent.
 
 use crate::machine::Snapshot;
 use crate::raft::types::{LogId, SnapshotMeta, TypeConfig};
@@ -20,27 +21,28 @@ use tokio::io::AsyncWriteExt as _;
 const CURRENT: &str = "current";
 const ASIDE: &str = ".partial";
 
-/// A snapshot as openraft takes it.
+/// A snapshot file with its metadata, in the form that openraft uses.
 pub type Built = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// The directory.
+/// Handle to the snapshot directory. Cheap to clone.
 #[derive(Clone)]
 pub struct SnapshotStore(Arc<Inner>);
 
 struct Inner {
     directory: PathBuf,
-    /// What the current one reflects; held while the name changes hands.
+    /// Last log ID in the current snapshot. The lock is held while the file is replaced.
     newest: Mutex<Option<LogId>>,
-    /// Bytes of the current one.
+    /// Size of the current snapshot in bytes.
     length: AtomicU64,
     count: AtomicU64,
 }
 
 impl SnapshotStore {
-    /// Opens the directory, making it if absent, and checks the current snapshot. What was being written is removed.
+    /// Opens the directory, creating it if necessary, deletes leftover temporary files and verifies the current
+    /// snapshot.
     ///
     /// # Errors
-    /// What is damaged, or the file system's.
+    /// Fails on an I/O error or if the current snapshot is damaged.
     pub fn open(directory: PathBuf) -> Result<Self, String> {
         let store = Self(Arc::new(Inner {
             directory,
@@ -70,28 +72,28 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// Where it is.
+    /// Returns the directory's path.
     #[cfg(test)]
     pub fn directory(&self) -> PathBuf {
         self.0.directory.clone()
     }
 
-    /// Log id that the current snapshot reflects.
+    /// Returns the last log ID in the current snapshot.
     #[must_use]
     pub fn newest(&self) -> Option<LogId> {
         *self.0.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes of the current snapshot; 0 if there is none.
+    /// Returns the size of the current snapshot in bytes, or 0 if there is none.
     #[must_use]
     pub fn length(&self) -> u64 {
         self.0.length.load(Ordering::Relaxed)
     }
 
-    /// The current snapshot, checked.
+    /// Opens and verifies the current snapshot, if there is one.
     ///
     /// # Errors
-    /// The file system's, or damage.
+    /// Fails on an I/O error or if the snapshot is damaged.
     pub fn current(&self) -> io::Result<Option<Built>> {
         let file = match File::open(self.0.directory.join(CURRENT)) {
             Ok(file) => file,
@@ -103,10 +105,10 @@ impl SnapshotStore {
         Ok(Some(Built { meta, snapshot }))
     }
 
-    /// Makes a whole, synced file the current one, unless that is as new already.
+    /// Makes a complete, synced file the current snapshot, unless the current one is at least as new.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails on an I/O error.
     pub fn adopt(&self, snapshot: &SnapshotFile, reflects: Option<LogId>) -> io::Result<()> {
         let mut newest = self.0.newest.lock().unwrap_or_else(PoisonError::into_inner);
         if newest.is_some() && reflects <= *newest {
@@ -124,7 +126,7 @@ impl SnapshotStore {
         Ok(())
     }
 
-    /// A copy in this directory of a file that lies in another one.
+    /// Copies a snapshot from another directory to a temporary file in this one.
     fn copied(&self, snapshot: &SnapshotFile) -> io::Result<SnapshotFile> {
         let aside = self.aside();
         let mut file = readable(&aside)?;
@@ -133,27 +135,27 @@ impl SnapshotStore {
         SnapshotFile::new(file, aside)
     }
 
-    /// A file name that nobody else uses.
+    /// Returns an unused temporary path.
     fn aside(&self) -> PathBuf {
         let count = self.0.count.fetch_add(1, Ordering::Relaxed);
         self.0.directory.join(format!("{count}{ASIDE}"))
     }
 
-    /// A builder of a snapshot of this very view.
+    /// Returns a builder for a snapshot of exactly this `state`.
     #[must_use]
     pub fn builder(&self, meta: SnapshotMeta, view: Snapshot) -> SnapshotBuilder {
         let store = self.clone();
         SnapshotBuilder { store, meta, view }
     }
 
-    /// Begins to receive a snapshot.
+    /// Starts receiving a snapshot into a temporary file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be created.
     pub async fn receive(&self) -> io::Result<Incoming> {
         let aside = self.aside();
         let file = readable(&aside)?;
-        // From here on the file goes with its handle.
+        // From here on, dropping the handle deletes the file.
         let handle = SnapshotFile::new(file.try_clone()?, aside)?;
         Ok(Incoming { handle, file: tokio::fs::File::from_std(file), hasher: Sha256::new() })
     }
@@ -172,22 +174,22 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Adds a piece.
+    /// Appends a chunk.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails on an I/O error.
     pub async fn write(&mut self, piece: &[u8]) -> io::Result<()> {
         self.hasher.update(piece);
         self.file.write_all(piece).await
     }
 
-    /// The whole snapshot, synced, if it is as it was sent.
+    /// Verifies the received bytes against the sender's `checksum`, syncs the file and returns the snapshot.
     ///
     /// # Errors
-    /// The file system's, or damage.
+    /// Fails on an I/O error or if the snapshot is damaged.
     pub async fn finish(mut self, sum: &[u8]) -> io::Result<Built> {
         if self.hasher.finalize()[..] != *sum {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it arrived damaged"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "the received snapshot does not match its checksum"));
         }
         self.file.flush().await?;
         self.file.sync_all().await?;
@@ -201,7 +203,7 @@ impl Incoming {
     }
 }
 
-/// Builds a snapshot from one consistent view, beside apply.
+/// Builds a snapshot from an immutable copy of the state, concurrently with apply.
 pub struct SnapshotBuilder {
     store: SnapshotStore,
     meta: SnapshotMeta,

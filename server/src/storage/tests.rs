@@ -1,5 +1,7 @@
-//! Storage as openraft demands it and as crashes find it. A crash is a copy of the directory of an open database, or a
-//! writer that stops writing; what is opened afterwards must be a prefix of what was done, and all that was promised.
+//! Storage tests: openraft's conformance suite, and fixtures for the crash tests.
+//!
+//! A crash is simulated by copying the directory of an open database, or by making the writer fail. The reopened
+//! storage must hold a prefix of the writes that includes everything acknowledged.
 
 use super::snapshot_store::Built;
 use super::*;
@@ -28,7 +30,7 @@ fn vote(term: u64) -> Vote {
     Vote { leader_id: LeaderId::new(term, 7), committed: true }
 }
 
-/// Entry 0 is the membership, as Raft's initialization writes it; every other one makes a namespace named after it.
+/// Returns a test entry. Entry 0 is the initial membership, and every other entry creates the namespace `n<index>`.
 fn entry(index: u64) -> Entry {
     if index == 0 {
         let nodes: std::collections::BTreeMap<_, _> = [(7, Default::default())].into();
@@ -76,7 +78,7 @@ fn digest(machine: &StateMachine) -> (u64, String, u64) {
     (state.revision(), state.digest_hex(), published.index)
 }
 
-/// The state after so many entries, by pure apply.
+/// Returns the revision and digest after applying entries `0..entries` without storage.
 fn expected(entries: u64) -> (u64, String) {
     let mut snapshot = crate::machine::Snapshot::default();
     for index in 1..entries {
@@ -99,7 +101,7 @@ impl Node {
         Self { dir, storage }
     }
 
-    /// With entries 0..count appended and applied one by one, all of it written.
+    /// Creates storage with entries `0..count` appended, applied one at a time and written to disk.
     async fn with(count: u64) -> Self {
         let mut node = Self::new();
         for index in 0..count {
@@ -114,7 +116,7 @@ impl Node {
         self.storage.as_mut().unwrap()
     }
 
-    /// Lets go of the database and waits until it is closed.
+    /// Drops the storage, waits until the database is closed and returns the directory.
     fn close(&mut self) -> &Path {
         if let Some(storage) = self.storage.take() {
             let held = storage.held();
@@ -132,7 +134,7 @@ impl Node {
         self.get()
     }
 
-    /// What a crash at this moment would leave.
+    /// Opens a copy of the directory, as a crash at this moment would leave it.
     fn crashed(&self) -> Self {
         let dir = tempfile::tempdir().unwrap();
         copy(self.dir.path(), dir.path());
@@ -151,7 +153,7 @@ impl Node {
     fn refusal(&mut self) -> OpenError {
         self.close();
         match Storage::open(self.dir.path(), &identity()) {
-            Ok(_) => panic!("a directory was opened that can't be whole"),
+            Ok(_) => panic!("opening the damaged directory should fail"),
             Err(error) => error,
         }
     }
@@ -193,6 +195,6 @@ impl openraft::testing::log::StoreBuilder<TypeConfig, LogStore, StateMachine, Te
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn openraft_finds_nothing_wrong_with_it() {
+async fn passes_openraft_storage_suite() {
     openraft::testing::log::Suite::test_all(Builder).await.unwrap();
 }

@@ -1,8 +1,8 @@
-//! The one thread that writes. Jobs are merged, in order, into one synced WriteBatch: group commit.
+//! The storage writer thread. It merges queued jobs, in order, into one `WriteBatch` (group commit).
 //!
-//! INVARIANT: jobs reach the WAL in the order of their submission, so what survives a crash is a prefix of them. Writes that
-//! nobody waits for ([`Writer::write_later`]) follow behind: log entries may overtake them, nothing else does. An IO error is
-//! final: the job that met it and every later one fails, and nothing is retried.
+//! Invariant: jobs reach the WAL in submission order, so a crash leaves a prefix of them. Deferred writes
+//! ([`Writer::write_deferred`]) may be overtaken by log appends, but by nothing else. An I/O error is permanent: that
+//! job and all later ones fail, and nothing is retried.
 
 use crate::raft::types::TypeConfig;
 use crate::storage::open::Database;
@@ -20,36 +20,37 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-/// KiB of jobs waiting or being written, give or take a job; more slow their callers.
+/// Limit on the KiB queued or being written. Callers wait when it is reached; an oversized job takes all of it.
 const ROOM: u32 = 16 * 1024;
-/// What nobody waits for is written together after this time, or when it is so many bytes: of a record that changes
-/// often only the last state is. After a crash so much is applied again.
+/// How long deferred writes accumulate before they are written. Only the last value of each key is written, and a crash
+/// means applying this much of the log again.
 const LATER: Duration = Duration::from_millis(250);
+/// Size at which deferred writes are written without further delay.
 const LATER_BYTES: usize = 2 * 1024 * 1024;
 
 /// One write: a column family, a key, and a value (`None` deletes).
 pub type Write = (&'static str, Vec<u8>, Option<Vec<u8>>);
 
-/// Deletes a key range of a column family, from inclusive, to exclusive.
+/// A range deletion: a column family, an inclusive start key and an exclusive end key.
 pub type DeleteRange = (&'static str, Vec<u8>, Vec<u8>);
 
-/// What waits for a job's end.
+/// How a job's completion is reported.
 pub enum Done {
-    /// Raft's log: whom to call, and where to note the last index that is now written.
+    /// For a log append: openraft's callback, the written index to update, and the last index of the append.
     Flushed(IOFlushed<TypeConfig>, Arc<AtomicU64>, u64),
-    /// Anyone else.
+    /// For any other write: a channel that receives the result.
     Reply(oneshot::Sender<io::Result<()>>),
 }
 
-/// A job.
+/// A set of writes that is committed atomically.
 pub struct Job {
-    /// Writes.
+    /// Keys to put or delete.
     pub writes: Vec<Write>,
     /// Range to delete before the writes.
     pub range: Option<DeleteRange>,
-    /// True: durable before it is answered.
+    /// Whether the job must be synced to disk before it completes.
     pub sync: bool,
-    /// Who waits.
+    /// How to report completion.
     pub done: Done,
 }
 
@@ -59,27 +60,28 @@ impl Job {
     }
 }
 
-/// Bytes of some writes.
+/// Returns the total size of the keys and values in `writes`.
 #[must_use]
 pub fn bytes(writes: &[Write]) -> usize {
     writes.iter().map(|(_, key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum()
 }
 
-/// A handle to the thread.
+/// Handle to the writer thread. Cheap to clone.
 #[derive(Clone)]
 pub struct Writer(Arc<Thread>);
 
-/// The thread and the way to it.
+/// The writer thread and its queue.
 struct Thread {
     queue: Arc<Queue>,
     handle: Option<JoinHandle<()>>,
-    /// A simulation has no other threads: whoever submits writes. What nobody waited for is lost with it, as by a crash.
+    /// Set in simulations, which have no writer thread: the submitter writes inline. Pending deferred writes are lost
+    /// on drop, as in a crash.
     simulated: Option<Arc<Database>>,
 }
 
 impl Drop for Thread {
-    /// Waits until what was submitted is written and the database is let go of: a process that exited before would take
-    /// RocksDB's globals away under its threads, and abort.
+    /// Waits until all submitted jobs are written and the thread has released the database. Exiting earlier would
+    /// destroy RocksDB's globals while its threads are running, and abort the process.
     fn drop(&mut self) {
         self.queue.lock().closed = true;
         self.queue.wake.notify_one();
@@ -92,13 +94,13 @@ impl Drop for Thread {
     }
 }
 
-/// What is to be written.
+/// The queue shared by submitters and the writer thread.
 struct Queue {
     waiting: Mutex<Waiting>,
     wake: Condvar,
-    /// KiB free; closed with the thread.
+    /// Free capacity in KiB. Closed when the thread exits.
     room: Arc<Semaphore>,
-    /// Why nothing is written any more.
+    /// The error that permanently stopped writes, if any.
     failure: watch::Sender<Option<String>>,
 }
 
@@ -108,11 +110,11 @@ struct Waiting {
     later: Later,
     room: Vec<OwnedSemaphorePermit>,
     closed: bool,
-    /// The thread waits for a first job, and has to be woken for any.
+    /// Whether the thread is sleeping without a timeout, so that even a deferred write must wake it.
     asleep: bool,
 }
 
-/// Writes that nobody waits for: the last one of each key.
+/// Deferred writes, coalesced to the last value of each key.
 #[derive(Default)]
 struct Later {
     writes: HashMap<(&'static str, Vec<u8>), Option<Vec<u8>>>,
@@ -129,14 +131,14 @@ impl Later {
         self.room.push(room);
     }
 
-    /// Time until they are to be written; `None` if there are none.
+    /// Returns the time until these writes are due, or `None` if there are none.
     fn left(&self) -> Option<Duration> {
         let left = LATER.saturating_sub(self.since?.elapsed());
         Some(if self.bytes < LATER_BYTES { left } else { Duration::ZERO })
     }
 }
 
-/// What is written next.
+/// The jobs and deferred writes of one group commit.
 #[derive(Default)]
 struct Taken {
     jobs: Vec<Job>,
@@ -145,10 +147,10 @@ struct Taken {
 }
 
 impl Waiting {
-    /// Takes what is to be written now.
+    /// Takes the queued jobs, plus the deferred writes if they are due.
     fn take(&mut self) -> Option<Taken> {
         let left = self.later.left();
-        // Whoever isn't Raft's log may rely on what was written before.
+        // Any job other than a log append may depend on earlier deferred writes, so it flushes them.
         let is_due = left == Some(Duration::ZERO)
             || left.is_some() && (self.closed || self.jobs.iter().any(|job| !job.is_log()));
         if !is_due && self.jobs.is_empty() {
@@ -164,7 +166,7 @@ impl Queue {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for something to write; `None` when there won't be any more.
+    /// Blocks until there is something to write. Returns `None` once the queue is closed and empty.
     fn take(&self) -> Option<Taken> {
         let mut waiting = self.lock();
         loop {
@@ -183,7 +185,7 @@ impl Queue {
     }
 }
 
-/// Lets go of everybody who waits when the thread ends, however it does.
+/// Fails all waiting callers when the writer thread exits, even by panicking.
 struct Ending(Arc<Queue>);
 
 impl Drop for Ending {
@@ -196,10 +198,10 @@ impl Drop for Ending {
 }
 
 impl Writer {
-    /// Starts the thread. It ends, and lets go of the database, with the last handle, whose drop waits for that.
+    /// Starts the writer thread. Dropping the last handle stops it and waits until it has released the database.
     ///
     /// # Errors
-    /// The system gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start(database: Arc<Database>) -> io::Result<Self> {
         let room = Arc::new(Semaphore::new(ROOM as usize));
         let failure = watch::Sender::new(None);
@@ -210,22 +212,22 @@ impl Writer {
         let ending = Ending(queue.clone());
         let handle = std::thread::Builder::new().name("storage-writer".into()).spawn(move || {
             run(&database, &ending.0);
-            // The database first: whoever hears of the end may open it again.
+            // Release the database before the exit guard wakes callers, which may reopen it.
             drop(database);
         })?;
         Ok(Self(Arc::new(Thread { queue, handle: Some(handle), simulated: None })))
     }
 
-    /// Room for some writes, waited for.
+    /// Waits for queue capacity for `writes`.
     async fn room(&self, writes: &[Write]) -> io::Result<OwnedSemaphorePermit> {
         let size = u32::try_from(bytes(writes) / 1024 + 1).unwrap_or(ROOM).min(ROOM);
         self.0.queue.room.clone().acquire_many_owned(size).await.map_err(|_| gone())
     }
 
-    /// Queues a job without waiting for its end.
+    /// Queues a job without waiting for it to complete.
     ///
     /// # Errors
-    /// The thread is gone.
+    /// Fails if the writer thread has stopped.
     pub async fn submit(&self, job: Job) -> io::Result<()> {
         let room = self.room(&job.writes).await?;
         {
@@ -241,10 +243,10 @@ impl Writer {
         Ok(())
     }
 
-    /// Queues writes and waits until they are written (and durable, with `sync`).
+    /// Queues writes and waits until they are written and, with `sync`, durable.
     ///
     /// # Errors
-    /// The write's error.
+    /// Fails if this or an earlier write failed, or the writer thread has stopped.
     pub async fn write(&self, writes: Vec<Write>, range: Option<DeleteRange>, sync: bool) -> io::Result<()> {
         let (reply, written) = oneshot::channel();
         let done = Done::Reply(reply);
@@ -252,10 +254,10 @@ impl Writer {
         written.await.map_err(|_| gone())?
     }
 
-    /// Queues writes that nobody waits for: a crash before them costs nothing but doing again what Raft's log has.
+    /// Queues writes without waiting for them. Use this only for data that replaying the Raft log can rebuild.
     ///
     /// # Errors
-    /// An earlier write's.
+    /// Fails if an earlier write failed or the writer thread has stopped.
     pub async fn write_later(&self, writes: Vec<Write>) -> io::Result<()> {
         let room = self.room(&writes).await?;
         if let Some(failure) = &*self.0.queue.failure.borrow() {
@@ -269,7 +271,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Why nothing is written any more, once that is so: of writes that nobody waits for, nobody else hears it.
+    /// Subscribes to the error that permanently stops writes. A failed deferred write has no caller to report to, so it
+    /// may be visible only here.
     #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<String>> {
         self.0.queue.failure.subscribe()
@@ -295,7 +298,7 @@ fn run(database: &Arc<Database>, queue: &Queue) {
     }
 }
 
-/// Writes what was taken, unless a write failed before, and answers.
+/// Commits a group, unless an earlier write failed, and completes its jobs.
 fn carry_out(database: &Database, queue: &Queue, taken: Taken) {
     let failure = queue.failure.borrow().clone();
     let result = match &failure {
@@ -305,18 +308,18 @@ fn carry_out(database: &Database, queue: &Queue, taken: Taken) {
     if let Err(error) = &result
         && failure.is_none()
     {
-        tracing::error!(error, "storage failed: this member stops");
+        tracing::error!(error, "storage failed; stopping this member");
         queue.failure.send_replace(Some(error.clone()));
     }
     answer(taken.jobs, &result);
 }
 
-/// A mutant's: how long what was acknowledged is not yet written.
+/// For [`Mutant::AckBeforeWrite`]: the delay between acknowledging a write and performing it.
 const LATE: Duration = Duration::from_millis(100);
 
 type Late = std::sync::mpsc::Sender<(Instant, Taken)>;
 
-/// A mutant's: writes everything in its order, a little later.
+/// For [`Mutant::AckBeforeWrite`]: spawns a thread that commits groups in order after a delay.
 fn late_writer(database: Arc<Database>) -> Late {
     let (late, queue) = std::sync::mpsc::channel::<(Instant, Taken)>();
     std::thread::spawn(move || {
@@ -328,7 +331,7 @@ fn late_writer(database: Arc<Database>) -> Late {
     late
 }
 
-/// A mutant's: answers what it has not written.
+/// For [`Mutant::AckBeforeWrite`]: acknowledges jobs before they are written.
 fn acknowledge_early(late: &Late, taken: Taken) {
     let kept = taken.jobs.iter().map(|job| Job {
         writes: job.writes.clone(),
@@ -350,13 +353,13 @@ fn answer(group: Vec<Job>, result: &Result<(), String>) {
                 }
                 callback.io_completed(result);
             }
-            // Nobody listens if the caller was cancelled: then nobody is misled.
+            // The receiver is gone if the caller was cancelled, which is harmless.
             Done::Reply(reply) => drop(reply.send(result)),
         }
     }
 }
 
-/// A batch in the making, with the column families that it was asked for.
+/// A [`WriteBatch`] under construction, with a cache of column family handles.
 struct Batch<'a> {
     database: &'a Database,
     families: BTreeMap<&'static str, Arc<BoundColumnFamily<'a>>>,
@@ -393,7 +396,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// Writes what was taken, all or nothing: log entries, then what nobody waits for, which may be made of them, then the rest.
+/// Writes a group atomically: first the leading log appends, then the deferred writes, which may derive from them, and
+/// then the remaining jobs.
 fn commit(database: &Database, taken: &Taken) -> Result<(), String> {
     #[cfg(test)]
     {
@@ -406,7 +410,7 @@ fn commit(database: &Database, taken: &Taken) -> Result<(), String> {
     let first = taken.jobs.iter().position(|job| !job.is_log()).unwrap_or(taken.jobs.len());
     let (entries, rest) = taken.jobs.split_at(first);
     batch.add(entries)?;
-    // A memtable takes keys sooner in their order.
+    // Memtable inserts are faster in key order.
     let mut later: Vec<_> = taken.later.writes.iter().collect();
     later.sort_unstable_by_key(|(key, _)| *key);
     for ((family, key), value) in later {

@@ -1,4 +1,4 @@
-//! What crashes leave: a prefix, with all that was acknowledged.
+//! Crash tests: storage recovers a prefix of the writes that includes everything acknowledged.
 
 use super::*;
 use crate::raft::types::{MemberAddress, Membership, member_id};
@@ -6,7 +6,7 @@ use crate::storage::recover::recover;
 use std::collections::BTreeMap;
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart() {
+async fn restart_preserves_log_vote_and_state() {
     let mut node = Node::with(40).await;
     node.get().log.save_vote(&vote(3)).await.unwrap();
     let before = digest(&node.get().machine);
@@ -18,28 +18,28 @@ async fn everything_is_there_after_a_restart() {
     assert_eq!(membership.log_id(), &Some(id(0)));
     assert_eq!(storage.log.read_vote().await.unwrap(), Some(vote(3)));
     assert_eq!(logged(&mut storage.log).await, (0..40).collect::<Vec<_>>());
-    // The window and the dedupe sessions came back too: a watcher resumes, a retry is not executed again.
+    // The history and deduplication sessions are restored too, so watches resume and retries are not executed twice.
     let (_, mut views) = storage.machine.subscribe();
     let snapshot = views.borrow_and_update().clone();
     assert_eq!(snapshot.history.after(0).unwrap().count() as u64, before.0);
     assert!(snapshot.state.session_write("client-1", 37).is_some());
     apply(&mut storage.machine, [Entry { log_id: id(40), ..entry(39) }]).await.unwrap();
-    assert_eq!(digest(&storage.machine).0, before.0, "a retry");
+    assert_eq!(digest(&storage.machine).0, before.0, "a retry should not change the revision");
 }
 
 #[tokio::test]
-async fn a_crash_at_any_moment_leaves_a_prefix_with_all_that_was_acknowledged() {
+async fn crash_preserves_acknowledged_prefix() {
     let mut node = Node::new();
     for index in 0..24 {
         append(&mut node.get().log, [entry(index)]).await.unwrap();
         let mut found = node.crashed();
-        assert_eq!(logged(&mut found.get().log).await.last(), Some(&index), "it was acknowledged");
+        assert_eq!(logged(&mut found.get().log).await.last(), Some(&index), "an acknowledged entry should survive");
         apply(&mut node.get().machine, [entry(index)]).await.unwrap();
         let mut found = node.crashed();
         let (revision, digest, applied) = digest(&found.get().machine);
         assert!(applied <= index);
         assert_eq!((revision, digest), expected(applied + 1));
-        // Raft applies again what was lost: with the same result.
+        // Applying the lost entries again gives the same state.
         let next = found.get().machine.applied_state().await.unwrap().0.map_or(0, |id| id.index + 1);
         apply(&mut found.get().machine, (next..=index).map(entry)).await.unwrap();
         assert_eq!(super::digest(&found.get().machine), super::digest(&node.get().machine));
@@ -47,19 +47,19 @@ async fn a_crash_at_any_moment_leaves_a_prefix_with_all_that_was_acknowledged() 
 }
 
 #[tokio::test]
-async fn nobody_waits_for_the_states_mirror_and_it_follows_by_itself() {
+async fn state_is_published_first_and_persisted_in_background() {
     let mut node = Node::with(3).await;
     append(&mut node.get().log, [entry(3)]).await.unwrap();
     apply(&mut node.get().machine, [entry(3)]).await.unwrap();
-    assert_eq!(digest(&node.get().machine).0, expected(4).0, "it is published");
+    assert_eq!(digest(&node.get().machine).0, expected(4).0, "the state should be published immediately");
     let begun = std::time::Instant::now();
     while digest(&node.crashed().get().machine).2 < 3 {
-        assert!(begun.elapsed().as_secs() < 30, "it is never written");
+        assert!(begun.elapsed().as_secs() < 30, "the state was never persisted");
     }
 }
 
 #[tokio::test]
-async fn a_torn_tail_is_cut_and_the_state_never_runs_ahead_of_the_log() {
+async fn torn_wal_tail_never_leaves_state_ahead_of_log() {
     for torn in [1, 7, 40, 200, 900] {
         let mut node = Node::with(20).await;
         let wal = node.files(".log").pop().unwrap();
@@ -77,12 +77,12 @@ async fn a_torn_tail_is_cut_and_the_state_never_runs_ahead_of_the_log() {
 }
 
 #[tokio::test]
-async fn the_window_in_the_store_is_the_window_in_memory() {
+async fn stored_history_matches_in_memory_history() {
     let mut node = Node::with(1).await;
     let count = WINDOW + 600;
     for from in (1..count).step_by(512) {
         if from == 513 {
-            node.reopen(); // What was stored before a restart goes, too.
+            node.reopen(); // Runs stored before a restart must be deleted too.
         }
         let entries = from..(from + 512).min(count);
         append(&mut node.get().log, entries.clone().map(entry)).await.unwrap();
@@ -103,14 +103,14 @@ async fn the_window_in_the_store_is_the_window_in_memory() {
     assert_eq!(runs.iter().flatten().filter(is_in_window).count() as u64, WINDOW);
     assert!(
         runs.iter().all(|run| run.last().is_some_and(|last| is_in_window(&last))),
-        "what left the window left the store"
+        "fully compacted runs should be deleted"
     );
     assert!(after.state.list(Kind::Namespace, "").count() as u64 > WINDOW);
 }
 
-/// As after a death in the first second of a cluster: its founding is in the log and not yet in the state.
+/// Simulates a crash in a cluster's first second, when the initial membership is in the log but not yet in the state.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_that_died_young_is_recovered_by_the_members_in_its_log() {
+async fn recovery_uses_unapplied_membership_from_log() {
     let mut node = Node::new();
     let named = |name: &str| {
         let address = MemberAddress { name: name.into(), peer_address: format!("{name}:1") };
@@ -121,11 +121,11 @@ async fn a_survivor_that_died_young_is_recovered_by_the_members_in_its_log() {
         let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes).unwrap();
         Entry { log_id: id(index), payload: EntryPayload::Membership(membership) }
     };
-    // The second was never decided.
+    // The second membership was never committed.
     append(&mut node.get().log, [of(0, ["n1", "n2"]), of(1, ["n2", "n3"])]).await.unwrap();
     let path = node.close().to_owned();
     let found = recover(&path, true).unwrap();
     assert_eq!((found.name.as_str(), found.lost), ("n1", vec![named("n2").1]));
     recover(&path, false).unwrap();
-    assert_eq!(recover(&path, true).unwrap().lost, [], "it is alone");
+    assert_eq!(recover(&path, true).unwrap().lost, [], "the survivor should be the only member");
 }

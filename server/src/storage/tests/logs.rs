@@ -1,4 +1,4 @@
-//! The log against a model of it, and its part that is only on disk.
+//! Log store tests: a model-based property test, disk reads beyond the cache, and failure handling.
 
 use super::*;
 use crate::storage::log::CACHE_BYTES;
@@ -25,7 +25,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     proptest::collection::vec(op, 1..14)
 }
 
-/// The model: entries `first..next`, and the last vote.
+/// Runs `ops` and compares the log after each one with a model: the entries `first..next` and the last vote.
 async fn check(ops: Vec<Op>) {
     let mut node = Node::new();
     let (mut first, mut next, mut voted, mut unapplied) = (0, 0, None, 0);
@@ -42,12 +42,12 @@ async fn check(ops: Vec<Op>) {
             }
             Op::Purge(ahead) if next > first => {
                 let last = (first + ahead).min(next - 1);
-                // Only what is applied is ever purged.
+                // Raft purges only applied entries.
                 let blank = |index| Entry { log_id: id(index), payload: EntryPayload::Blank };
                 apply(&mut node.get().machine, (unapplied..=last).map(blank)).await.unwrap();
                 unapplied = last + 1;
                 node.get().log.purge(id(last)).await.unwrap();
-                // A purge may be lost in a crash, but then the entries are still there. Bound it by the next sync.
+                // A purge is not synced, so a crash may undo it. Save a vote to force a sync.
                 node.get().log.save_vote(&vote(voted.unwrap_or(1))).await.unwrap();
                 voted = Some(voted.unwrap_or(1));
                 first = last + 1;
@@ -74,12 +74,12 @@ async fn check(ops: Vec<Op>) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
     #[test]
-    fn it_is_its_model_through_restarts_and_crashes(ops in ops()) {
+    fn log_matches_model_across_restarts_and_crashes(ops in ops()) {
         tokio::runtime::Runtime::new().unwrap().block_on(check(ops));
     }
 }
 
-/// An entry of an eighth of a megabyte.
+/// Returns an entry of about 128 KiB.
 fn large(index: u64) -> Entry {
     let EntryPayload::Normal(logged) = entry(index).payload else { unreachable!() };
     let mut logged = logged.take().unwrap();
@@ -88,7 +88,7 @@ fn large(index: u64) -> Entry {
 }
 
 #[tokio::test]
-async fn what_is_dropped_is_closed_at_once() {
+async fn drop_closes_database_synchronously() {
     let mut node = Node::with(3).await;
     let storage = node.storage.take().unwrap();
     let held = storage.held();
@@ -96,9 +96,9 @@ async fn what_is_dropped_is_closed_at_once() {
     assert!(!held.is_held(), "a process that exits now would abort in RocksDB");
 }
 
-/// Memory lets go of entries while others are read from disk.
+/// The cache evicts entries while older ones are being read from disk.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_read_beside_appends_has_no_gap() {
+async fn reads_concurrent_with_appends_have_no_gaps() {
     let mut node = Node::new();
     let mut log = node.get().log.clone();
     let count = 600;
@@ -107,7 +107,7 @@ async fn a_read_beside_appends_has_no_gap() {
     let reading = tokio::spawn(async move {
         let mut next = 0_u64;
         while next < count {
-            // As replication and apply do: from a little behind what memory holds.
+            // Like replication and apply, also read from just before the cached range.
             for from in [next, next.saturating_sub(17)] {
                 let entries = reader.limited_get_log_entries(from, u64::MAX).await.unwrap();
                 let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index).collect();
@@ -123,7 +123,7 @@ async fn a_read_beside_appends_has_no_gap() {
 }
 
 #[tokio::test]
-async fn what_memory_does_not_hold_is_read_from_disk() {
+async fn reads_evicted_entries_from_disk() {
     let mut node = Node::new();
     let count = CACHE_BYTES as u64 / (128 * 1024) + 40;
     append(&mut node.get().log, [entry(0)]).await.unwrap();
@@ -132,10 +132,10 @@ async fn what_memory_does_not_hold_is_read_from_disk() {
     }
     for _ in 0..2 {
         let log = &mut node.get().log;
-        assert_eq!(logged(log).await, (0..count).collect::<Vec<_>>(), "across the edge");
+        assert_eq!(logged(log).await, (0..count).collect::<Vec<_>>(), "the read should span disk and cache");
         let old = log.try_get_log_entries(2..4).await.unwrap();
         assert_eq!(old, [large(2), large(3)]);
-        // A message of bounded size, whether from disk or from memory.
+        // Batches are bounded, whether they come from disk or from the cache.
         assert_eq!(log.limited_get_log_entries(1, count).await.unwrap().len(), 16);
         assert_eq!(log.limited_get_log_entries(count - 50, count).await.unwrap().len(), 16);
         let stream = log.entries_stream(0..count).await;
@@ -152,7 +152,7 @@ async fn what_memory_does_not_hold_is_read_from_disk() {
 }
 
 #[tokio::test]
-async fn a_broken_disk_is_final() {
+async fn write_failure_is_permanent() {
     let mut node = Node::with(3).await;
     let database = node.get().database.upgrade().unwrap();
     database.commits_left.store(1, Ordering::SeqCst);
@@ -160,7 +160,7 @@ async fn a_broken_disk_is_final() {
     append(&mut node.get().log, [entry(3)]).await.unwrap();
     let error = append(&mut node.get().log, [entry(4)]).await.unwrap_err();
     assert!(error.to_string().contains("No space left on device"), "{error}");
-    // The disk has room again, but nothing is tried again: what an unknown part of a batch left is not built upon.
+    // Writes keep failing after the disk recovers, because the failed batch may have been partly written.
     node.get().database.upgrade().unwrap().commits_left.store(9, Ordering::SeqCst);
     assert!(append(&mut node.get().log, [entry(5)]).await.is_err());
     assert!(node.get().log.save_vote(&vote(2)).await.is_err());
@@ -170,19 +170,19 @@ async fn a_broken_disk_is_final() {
 }
 
 #[tokio::test]
-async fn replication_gets_nothing_where_the_first_entry_is_purged() {
+async fn replication_read_is_empty_if_start_is_purged() {
     let mut node = Node::with(30).await;
     let log = &mut node.get().log;
     log.purge(id(9)).await.unwrap();
-    // openraft would send what follows as if it were entry 5.
+    // openraft would send a later entry as if it were entry 5.
     assert!(log.limited_get_log_entries(5, 20).await.unwrap().is_empty());
     let entries = log.limited_get_log_entries(10, 20).await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), (10..20).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn the_machine_applies_nothing_after_a_hole() {
+async fn apply_rejects_gap_in_log() {
     let mut node = Node::with(3).await;
     let refused = apply(&mut node.get().machine, [entry(4)]).await.unwrap_err();
-    assert!(refused.to_string().contains("log entry 4 is to be applied where 3 should be"), "{refused}");
+    assert!(refused.to_string().contains("got entry 4 to apply, expected 3"), "{refused}");
 }

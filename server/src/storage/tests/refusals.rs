@@ -1,9 +1,9 @@
-//! Directories that must not be opened, each with one sentence that says why.
+//! Tests that unusable data directories are rejected with a clear error.
 
 use super::*;
 
 #[tokio::test]
-async fn another_members_or_clusters_directory_is_refused_and_left_alone() {
+async fn rejects_foreign_directory_without_changing_it() {
     let mut node = Node::with(3).await;
     node.close();
     let mut other = identity();
@@ -20,15 +20,15 @@ async fn another_members_or_clusters_directory_is_refused_and_left_alone() {
 }
 
 #[tokio::test]
-async fn a_directory_in_use_is_refused() {
+async fn rejects_locked_directory() {
     let node = Node::new();
     let error = Storage::open(node.dir.path(), &identity()).map(drop).unwrap_err();
     assert!(matches!(error, OpenError::Locked(_)), "{error}");
-    assert!(error.to_string().contains("is this server running already?"));
+    assert!(error.to_string().contains("is in use by another process"));
 }
 
 #[tokio::test]
-async fn a_directory_that_can_not_be_written_is_refused() {
+async fn rejects_unwritable_directory() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("lock-file-of-someone");
     std::fs::write(&file, b"a file").unwrap();
@@ -37,7 +37,7 @@ async fn a_directory_that_can_not_be_written_is_refused() {
 }
 
 #[tokio::test]
-async fn damage_in_the_middle_of_the_wal_is_refused() {
+async fn rejects_corruption_in_middle_of_wal() {
     let mut node = Node::with(40).await;
     let wal = node.files(".log").pop().unwrap();
     let length = std::fs::metadata(&wal).unwrap().len() as usize;
@@ -51,9 +51,9 @@ async fn damage_in_the_middle_of_the_wal_is_refused() {
 }
 
 #[tokio::test]
-async fn a_missing_wal_is_refused() {
+async fn rejects_missing_wal() {
     let mut node = Node::with(40).await;
-    // A second WAL: closing a memtable closes the first, which another family still needs.
+    // Flushing one memtable starts a second WAL file, while the other column families still need the first.
     let database = node.get().database.upgrade().unwrap();
     database.db.flush_cf(&database.family(keys::STATE).unwrap()).unwrap();
     drop(database);
@@ -66,7 +66,7 @@ async fn a_missing_wal_is_refused() {
 }
 
 #[tokio::test]
-async fn damage_in_a_table_is_refused() {
+async fn rejects_corrupt_sst_file() {
     let mut node = Node::with(40).await;
     let database = node.get().database.upgrade().unwrap();
     for family in [keys::LOG, keys::STATE, keys::META] {
@@ -83,7 +83,7 @@ async fn damage_in_a_table_is_refused() {
     node.reopen();
 }
 
-/// Writes behind storage's back.
+/// Writes directly to RocksDB, bypassing the storage layer.
 fn put(node: &mut Node, family: &str, key: &[u8], value: Option<&[u8]>) {
     let database = node.get().database.upgrade().unwrap();
     let family = database.family(family).unwrap();
@@ -94,16 +94,16 @@ fn put(node: &mut Node, family: &str, key: &[u8], value: Option<&[u8]>) {
 }
 
 #[tokio::test]
-async fn holes_and_records_that_are_not_what_they_were_are_refused() {
+async fn rejects_log_gaps_and_corrupt_records() {
     let record = codec::log_record(5, &entry(5));
     let object = keys::state(0, keys::tag::OBJECT, b"x");
     type Damage<'a> = (&'a str, &'a [u8], Option<&'a [u8]>, &'a str);
     let damages: [Damage<'_>; 8] = [
         (keys::LOG, &keys::log(5), None, "log entry 5 is missing"),
-        (keys::LOG, &keys::log(6), Some(&record), "fails its checksum"),
+        (keys::LOG, &keys::log(6), Some(&record), "invalid checksum"),
         (keys::LOG, &keys::log(0), None, "log entry 0 is missing"),
         (keys::LOG, b"short", Some(b""), "not 8 bytes"),
-        (keys::STATE, &object, Some(b"\xff\xff"), "can't be decoded"),
+        (keys::STATE, &object, Some(b"\xff\xff"), "failed to decode"),
         (keys::STATE, &keys::state(0, b'z', &[]), Some(b""), "newer version"),
         (keys::STATE, &keys::state(0, keys::tag::DIGEST, &[]), None, "does not match its digest"),
         (keys::META, keys::FORMAT, Some(&4_u64.to_be_bytes()), "start the version that wrote it"),
@@ -118,7 +118,7 @@ async fn holes_and_records_that_are_not_what_they_were_are_refused() {
 }
 
 #[tokio::test]
-async fn a_changed_object_does_not_match_the_digest() {
+async fn missing_object_fails_digest_check() {
     let mut node = Node::with(9).await;
     let name = fairlead_proto::model::Key::new(Kind::Namespace, "", "n4");
     put(&mut node, keys::STATE, &keys::object(0, &name), None);
@@ -126,7 +126,7 @@ async fn a_changed_object_does_not_match_the_digest() {
 }
 
 #[tokio::test]
-async fn a_log_that_begins_after_the_state_is_refused() {
+async fn rejects_gap_between_state_and_log() {
     let mut node = Node::with(9).await;
     node.get().log.purge(id(6)).await.unwrap();
     let state = node.get().database.upgrade().unwrap();
@@ -134,11 +134,11 @@ async fn a_log_that_begins_after_the_state_is_refused() {
     state.db.delete_range_cf(&family, 0_u64.to_be_bytes(), 1_u64.to_be_bytes()).unwrap();
     drop(family);
     drop(state);
-    assert!(node.refusal().to_string().contains("begins after what the state holds"));
+    assert!(node.refusal().to_string().contains("missing between the stored state and the start of the log"));
 }
 
 #[tokio::test]
-async fn a_command_or_a_version_that_this_program_does_not_know_stops_it() {
+async fn apply_fails_on_unknown_command_or_machine_version() {
     let unknown = |kind| {
         let command = wire::Command { kind };
         let logged = wire::Entry { command: Some(command), ..wire::Entry::default() };
@@ -146,13 +146,13 @@ async fn a_command_or_a_version_that_this_program_does_not_know_stops_it() {
     };
     let mut node = Node::with(9).await;
     let error = apply(&mut node.get().machine, [unknown(None)]).await.unwrap_err();
-    assert!(error.to_string().contains("start the newer fairlead"), "{error}");
+    assert!(error.to_string().contains("upgrade fairlead"), "{error}");
     let mut node = Node::with(9).await;
     let version = crate::machine::MACHINE_VERSION + 1;
     let raise = wire::command::Kind::SetMachineVersion(wire::SetMachineVersion { version });
     let error = apply(&mut node.get().machine, [unknown(Some(raise))]).await.unwrap_err();
-    assert!(error.to_string().contains("start the newer fairlead"), "{error}");
-    // Nothing of it was written or published.
+    assert!(error.to_string().contains("upgrade fairlead"), "{error}");
+    // The failed entry was neither published nor written.
     assert_eq!(digest(&node.get().machine).2, 8);
     assert_eq!(digest(&node.reopen().machine).2, 8);
 }

@@ -1,8 +1,8 @@
-//! Raft snapshots: what was written is what is read, anything else is refused, and an install is old or new.
+//! Raft snapshot tests: round trips, corruption detection and atomic installs.
 
 use super::*;
 
-/// A node with so many entries, and a snapshot of it.
+/// Creates storage with `count` entries and builds a snapshot of it.
 async fn built(count: u64) -> (Node, Built) {
     let mut node = Node::with(count).await;
     let mut builder = node.get().machine.get_snapshot_builder().await;
@@ -10,7 +10,7 @@ async fn built(count: u64) -> (Node, Built) {
     (node, built)
 }
 
-/// A snapshot as another node receives it.
+/// Sends a snapshot to `node` in chunks and returns the received copy.
 async fn received(built: &Built, node: &mut Node) -> Built {
     let mut incoming = node.get().snapshots.receive().await.unwrap();
     let (mut offset, mut hasher) = (0, <sha2::Sha256 as sha2::Digest>::new());
@@ -24,10 +24,10 @@ async fn received(built: &Built, node: &mut Node) -> Built {
 }
 
 #[tokio::test]
-async fn a_snapshot_is_of_one_moment_and_holds_everything() {
+async fn snapshot_captures_complete_state_at_one_index() {
     let mut node = Node::with(10).await;
     let mut builder = node.get().machine.get_snapshot_builder().await;
-    // Applied between the capture and the build: not in it.
+    // Entries applied after the builder is created must not be included.
     apply(&mut node.get().machine, (10..20).map(entry)).await.unwrap();
     let built = builder.build_snapshot().await.unwrap();
     assert_eq!(built.meta.last_log_id, Some(id(9)));
@@ -39,7 +39,7 @@ async fn a_snapshot_is_of_one_moment_and_holds_everything() {
 }
 
 #[tokio::test]
-async fn an_installed_snapshot_is_the_state_also_after_a_restart() {
+async fn installed_snapshot_survives_restart() {
     let (mut from, built) = built(30).await;
     let mut to = Node::with(5).await;
     for _ in 0..2 {
@@ -50,7 +50,7 @@ async fn an_installed_snapshot_is_the_state_also_after_a_restart() {
         let current = to.get().machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(current.meta, built.meta);
     }
-    // Applying goes on from there, in the new generation.
+    // Later entries are applied in the new generation.
     to.get().log.purge(id(29)).await.unwrap();
     append(&mut to.get().log, [entry(30)]).await.unwrap();
     apply(&mut to.get().machine, [entry(30)]).await.unwrap();
@@ -59,7 +59,7 @@ async fn an_installed_snapshot_is_the_state_also_after_a_restart() {
 }
 
 #[tokio::test]
-async fn an_install_cut_short_at_any_write_is_old_or_new() {
+async fn interrupted_install_leaves_old_or_new_state() {
     let (mut from, built) = built(30).await;
     let (old, new) = (expected(5), digest(&from.get().machine));
     let mut seen = std::collections::BTreeSet::new();
@@ -71,13 +71,13 @@ async fn an_install_cut_short_at_any_write_is_old_or_new() {
         let found = digest(&to.reopen().machine);
         let is_new = found == new;
         assert!(is_new || (found.0, found.1.clone()) == old, "{commits}: {found:?}");
-        assert!(is_new || installed.is_err(), "it was said to be installed");
+        assert!(is_new || installed.is_err(), "a successful install should be durable");
         seen.insert(is_new);
-        // The file was there first: the next start, which finds it ahead of the state, can install it.
+        // The file is stored first, so the next start finds it ahead of the state and can install it.
         let current = to.get().machine.get_current_snapshot().await.unwrap().unwrap();
         to.get().machine.install_snapshot(&current.meta, current.snapshot).await.unwrap();
         assert_eq!(digest(&to.get().machine), new);
-        // Whatever was left behind by then is swept.
+        // Reopening deletes leftover generations.
         to.reopen();
         let database = to.get().database.upgrade().unwrap();
         let family = database.family(keys::STATE).unwrap();
@@ -86,11 +86,11 @@ async fn an_install_cut_short_at_any_write_is_old_or_new() {
             assert!(item.unwrap().0.starts_with(&generation.to_be_bytes()));
         }
     }
-    assert_eq!(seen.len(), 2, "both sides of the switch were met");
+    assert_eq!(seen.len(), 2, "both the old and the new state should occur");
 }
 
 #[tokio::test]
-async fn a_slow_build_does_not_replace_a_newer_snapshot() {
+async fn slow_build_does_not_replace_newer_snapshot() {
     let (_from, built) = built(30).await;
     let mut to = Node::with(5).await;
     let mut builder = to.get().machine.get_snapshot_builder().await;
@@ -102,11 +102,11 @@ async fn a_slow_build_does_not_replace_a_newer_snapshot() {
     assert_eq!(current.snapshot.decode().unwrap().1.state.digest_hex(), expected(30).1);
     drop((builder, current));
     let files = std::fs::read_dir(to.close().join("snapshot")).unwrap().count();
-    assert_eq!(files, 1, "nothing is left aside");
+    assert_eq!(files, 1, "no temporary files should remain");
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_refused_wherever_the_damage_is() {
+async fn rejects_snapshot_corrupted_at_any_offset() {
     let (mut node, built) = built(12).await;
     let length = usize::try_from(built.snapshot.length()).unwrap();
     drop(built);
@@ -130,24 +130,24 @@ async fn a_damaged_snapshot_is_refused_wherever_the_damage_is() {
 }
 
 #[tokio::test]
-async fn what_arrives_damaged_is_dropped() {
+async fn discards_corrupt_or_incomplete_transfers() {
     let (_from, built) = built(5).await;
     let mut node = Node::new();
     let mut incoming = node.get().snapshots.receive().await.unwrap();
     incoming.write(&built.snapshot.piece(0, 100).unwrap()).await.unwrap();
     assert!(incoming.finish(&[0; 32]).await.is_err());
-    // Cut off in the middle.
+    // An interrupted transfer.
     let mut incoming = node.get().snapshots.receive().await.unwrap();
     incoming.write(b"half").await.unwrap();
     drop(incoming);
     let meta = SnapshotMeta { last_log_id: Some(id(3)), ..SnapshotMeta::default() };
     let other = received(&built, &mut node).await;
-    assert!(node.get().machine.install_snapshot(&meta, other.snapshot).await.is_err(), "another one than announced");
+    assert!(node.get().machine.install_snapshot(&meta, other.snapshot).await.is_err(), "mismatched metadata should be rejected");
     assert_eq!(std::fs::read_dir(node.close().join("snapshot")).unwrap().count(), 0);
 }
 
 #[tokio::test]
-async fn a_snapshot_waits_until_the_log_has_grown_by_as_much() {
+async fn snapshot_is_postponed_until_log_grows_by_its_size() {
     let (mut node, built) = built(60).await;
     drop(built);
     assert!(node.get().machine.try_create_snapshot_builder(false).await.is_none());
@@ -155,9 +155,9 @@ async fn a_snapshot_waits_until_the_log_has_grown_by_as_much() {
     while node.get().machine.try_create_snapshot_builder(false).await.is_none() {
         apply(&mut node.get().machine, [entry(index)]).await.unwrap();
         index += 1;
-        assert!(index < 2_000, "it comes");
+        assert!(index < 2_000, "a snapshot should eventually be built");
     }
-    assert!(index > 90, "it was put off: {index}");
-    // Forced, it comes at once.
+    assert!(index > 90, "the snapshot should be postponed, but was built at entry {index}");
+    // A forced snapshot is never postponed.
     assert!(node.get().machine.try_create_snapshot_builder(true).await.is_some());
 }
