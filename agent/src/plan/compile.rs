@@ -1,7 +1,8 @@
-//! `compile`: a node's view to the rules that its kernel should hold, in a plane.
+//! Compiles a node's view into the desired rules of a [`Plane`], either in full or incrementally.
 //!
-//! Laws: `compile(view)` asks for what any sequence of [`Desired::update`]s to that view does; an update costs O(touched
-//! services), however many there are.
+//! Invariants:
+//! - `compile(view)` yields rules equivalent to those of any sequence of [`Desired::update`] calls that ends at `view`.
+//! - An update costs O(changed Services), regardless of the total number of Services.
 
 use crate::plan::NodeFacts;
 use crate::plan::plane::Plane;
@@ -10,46 +11,46 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The rules that a node's kernel should hold, by the service that asks for them. Cloning shares them.
+/// The rules that a node's kernel should contain, grouped by Service. Clones share the per-Service rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Desired<P: Plane> {
-    /// Rules of each service; one without rules isn't there.
+    /// The rules of each Service. Services without rules are omitted.
     pub services: BTreeMap<NamespacedName, Arc<P::Rules>>,
-    /// The node.
+    /// The properties of the local node.
     pub facts: NodeFacts,
-    /// Zone that the rules were compiled for.
+    /// The zone that the rules were compiled for.
     pub zone: String,
-    /// What services share.
+    /// The resources shared between Services, such as allocated IDs and reference-counted set elements.
     pub book: P::Book,
 }
 
-/// A service's rules before and after.
+/// One Service's rules before and after an update.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change<P: Plane> {
-    /// Before; `None`: it had none.
+    /// The previous rules, or `None` if the Service had none.
     pub old: Option<Arc<P::Rules>>,
-    /// After; `None`: it has none.
+    /// The new rules, or `None` if the Service has none.
     pub new: Option<Arc<P::Rules>>,
 }
 
-/// Changes of services' rules, by service.
+/// The rule changes of one update, keyed by Service.
 pub type Changes<P> = BTreeMap<NamespacedName, Change<P>>;
 
-/// What an update asks of a kernel that holds what was desired before it.
+/// The operations that apply an update to a kernel that contains the previously desired rules.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step<P: Plane> {
-    /// The ops.
+    /// The operations to execute.
     pub ops: Vec<P::Op>,
-    /// They are all there is to it; if not, the kernel must be read.
+    /// Whether `ops` covers the whole update. If `false`, the caller must read the kernel and compute a full diff.
     pub complete: bool,
 }
 
-/// Shows a service as it counts at the moment (see `ramp`).
+/// A function that adjusts a Service before it is compiled, for example to apply the current slow-start weights.
 pub type Pace<'p> = &'p dyn for<'a> Fn(&NamespacedName, &'a ServiceView) -> Cow<'a, ServiceView>;
 
 const PLAIN: Pace<'static> = &|_, service| Cow::Borrowed(service);
 
-/// Compiles a whole view.
+/// Compiles the desired rules for every Service in `view`.
 #[must_use]
 pub fn compile<P: Plane>(view: &NodeView, facts: &NodeFacts) -> Desired<P> {
     let mut desired = Desired::empty(facts.clone());
@@ -57,25 +58,25 @@ pub fn compile<P: Plane>(view: &NodeView, facts: &NodeFacts) -> Desired<P> {
     desired
 }
 
-/// The zone of the node itself.
+/// Returns the local node's zone, or an empty string if it is unknown.
 #[must_use]
 pub fn zone(view: &NodeView, facts: &NodeFacts) -> String {
     view.nodes.get(&facts.node_name).map(|node| node.zone.clone()).unwrap_or_default()
 }
 
 impl<P: Plane> Desired<P> {
-    /// No service.
+    /// Creates a desired state with no Services.
     #[must_use]
     pub fn empty(facts: NodeFacts) -> Self {
         Self { services: BTreeMap::new(), facts, zone: String::new(), book: P::Book::default() }
     }
 
-    /// Brings it to a view of which anything may have changed.
+    /// Recompiles every Service from `view`.
     pub fn update_all(&mut self, view: &NodeView) -> Step<P> {
         self.update_all_paced(view, PLAIN)
     }
 
-    /// The same, with services as `pace` shows them.
+    /// Like [`Self::update_all`], but passes each Service through `adjust` first.
     pub fn update_all_paced(&mut self, view: &NodeView, pace: Pace<'_>) -> Step<P> {
         let all = self.all(view);
         let step = self.update_paced(view, &all, pace);
@@ -83,7 +84,8 @@ impl<P: Plane> Desired<P> {
         step
     }
 
-    /// The same for a kernel that must be read anyway: without ops, and the book is left to `adopt`.
+    /// Like [`Self::update_all_with`], but computes no operations, for callers that will read the kernel anyway. The
+    /// caller must rebuild the shared resources with [`Plane::adopt`].
     pub fn replace_all(&mut self, view: &NodeView, pace: Pace<'_>) -> Step<P> {
         let all = self.all(view);
         let step = self.replace(view, &all, pace);
@@ -91,24 +93,24 @@ impl<P: Plane> Desired<P> {
         step
     }
 
-    /// Takes the node's zone from a view; the names of all services to be looked at, the gone ones too.
+    /// Updates the node's zone from `view` and returns the names of all Services to recompile, including deleted ones.
     fn all(&mut self, view: &NodeView) -> BTreeSet<NamespacedName> {
         self.zone = zone(view, &self.facts);
         self.services.keys().chain(view.services.keys()).cloned().collect()
     }
 
-    /// The same for one of which these services changed.
+    /// Like [`Self::update_all_without_ops`], but recompiles only the `touched` Services.
     pub fn replace(&mut self, view: &NodeView, touched: &BTreeSet<NamespacedName>, pace: Pace<'_>) -> Step<P> {
         let changed = touched.iter().filter(|name| self.recompile(name, (view, pace)).is_some()).count();
         Step { ops: Vec::new(), complete: changed == 0 }
     }
 
-    /// Brings it to a view of which these services changed.
+    /// Recompiles the `touched` Services from `view`.
     pub fn update(&mut self, view: &NodeView, touched: &BTreeSet<NamespacedName>) -> Step<P> {
         self.update_paced(view, touched, PLAIN)
     }
 
-    /// The same, with services as `pace` shows them.
+    /// Like [`Self::update`], but passes each Service through `adjust` first.
     pub fn update_paced(&mut self, view: &NodeView, touched: &BTreeSet<NamespacedName>, pace: Pace<'_>) -> Step<P> {
         let mut changes = Changes::new();
         for name in touched {
@@ -120,7 +122,7 @@ impl<P: Plane> Desired<P> {
         Step { ops, complete }
     }
 
-    /// Compiles one service anew. `None`: nothing changed.
+    /// Recompiles one Service. Returns `None` if its rules are unchanged.
     fn recompile(&mut self, name: &NamespacedName, (view, pace): (&NodeView, Pace<'_>)) -> Option<Change<P>> {
         let old = self.services.get(name).cloned();
         let mut compile =

@@ -1,9 +1,13 @@
-//! Which remembered flows a change of rules leaves pointing at the wrong place. Pure; the same for every plane.
+//! Selects the conntrack entries that a rule change makes stale. Pure, and shared by all data planes.
 //!
-//! The kernel decides a flow's endpoint once and remembers it while packets come. UDP and SCTP flows to an endpoint that is
-//! gone would be lost for as long as the client sends (kubernetes/kubernetes#139628, #141275); a TCP client of a dead pod
-//! would wait for minutes. Laws: no flow to an endpoint that is served or kept is selected; TCP is selected only where the
-//! frontend is still there, since the pods of a deleted service may live on, as its connections then do in Kubernetes.
+//! The kernel picks a flow's endpoint once and keeps the entry for as long as packets arrive. A UDP or SCTP flow to a
+//! removed endpoint would be lost for as long as the client keeps sending (kubernetes/kubernetes#139628, #141275), and
+//! a TCP client of a dead pod would wait for minutes.
+//!
+//! Invariants:
+//! - A flow to an active or draining endpoint is never selected.
+//! - TCP flows are selected only if their frontend still exists. The pods of a deleted Service may keep running, and
+//!   their connections then survive, as in Kubernetes.
 
 use crate::plan::service::{Backend, PortPlan, Protocol};
 use crate::plan::{Family, NodeFacts};
@@ -11,41 +15,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-/// Where clients send to.
+/// The protocol, address and port at which clients reach a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Frontend {
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Address; `None`: any (a NodePort).
+    /// The destination address, or `None` for a NodePort, which matches any address.
     pub address: Option<IpAddr>,
-    /// Port.
+    /// The destination port.
     pub port: u16,
 }
 
-/// Who answers a flow.
+/// A condition on the source address of a flow's replies.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Answered {
-    /// This endpoint.
+    /// Replies come from this endpoint.
     By(SocketAddr),
-    /// The very address that it was sent to: there were no rules yet.
+    /// Replies come from the original destination: the flow was created before any rule translated it.
     Itself,
-    /// An endpoint that is none of these.
+    /// The flow was translated to an endpoint that is not in this set.
     ByOthersThan(BTreeSet<SocketAddr>),
 }
 
-/// Flows to forget.
+/// Selects conntrack entries to delete.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flows {
-    /// Family.
+    /// The address family.
     pub family: Family,
-    /// Where they go.
+    /// The original destination of the flows.
     pub frontend: Frontend,
-    /// Who answers them.
+    /// The required source of their replies.
     pub answered: Answered,
 }
 
 impl Flows {
-    /// The one address that answers them all, if it is one.
+    /// Returns the reply source address, if it is the same for all selected flows.
     #[must_use]
     pub fn answering(&self) -> Option<IpAddr> {
         match &self.answered {
@@ -56,19 +60,19 @@ impl Flows {
     }
 }
 
-/// A flow that the kernel remembers.
+/// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Where the client sends to.
+    /// The original destination.
     pub destination: SocketAddr,
-    /// Where answers come from; the destination itself if nobody translated it.
+    /// The source of replies. Equal to `destination` if the flow was not translated.
     pub answered_from: SocketAddr,
 }
 
 impl Answered {
-    /// True if a flow is answered so.
+    /// Returns `true` if the reply source of `flow` satisfies this condition.
     #[must_use]
     pub fn fits(&self, flow: &Flow) -> bool {
         match self {
@@ -81,19 +85,19 @@ impl Answered {
     }
 }
 
-/// What is behind a frontend.
+/// The endpoints of one [`Frontend`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Behind {
-    /// Some endpoint gets new flows.
+    /// Whether at least one endpoint accepts new flows.
     pub serves: bool,
-    /// Endpoints whose flows live: those that get new ones, and those that only keep what they have.
+    /// The endpoints whose flows must be preserved: those that accept new flows and those that are draining.
     pub living: BTreeSet<SocketAddr>,
 }
 
-/// What is behind each frontend.
+/// A map from each frontend to its endpoints.
 pub type Bindings = BTreeMap<Frontend, Behind>;
 
-/// Bindings of ports of services. A frontend that several services claim has the endpoints of all.
+/// Builds the bindings for `plans`. A frontend that several Services claim gets the endpoints of all of them.
 #[must_use]
 pub fn bindings<'a>(plans: impl IntoIterator<Item = &'a PortPlan>) -> Bindings {
     let mut bindings = Bindings::new();
@@ -101,7 +105,7 @@ pub fn bindings<'a>(plans: impl IntoIterator<Item = &'a PortPlan>) -> Bindings {
     bindings
 }
 
-/// Adds ports of services to bindings.
+/// Adds the frontends and endpoints of `plans` to `bindings`.
 pub fn bind<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a PortPlan>) {
     for plan in plans {
         let mut add = |address, port, served: &[&[Backend]]| {
@@ -122,8 +126,9 @@ pub fn bind<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a Por
     }
 }
 
-/// What must be forgotten when bindings change. The old ones may be those that a kernel's rules show: they lack endpoints
-/// that are only kept.
+/// Returns the flows to delete when the bindings change from `old` to `new`.
+///
+/// `old` may be derived from the kernel's rules, in which case it can lack draining endpoints.
 #[must_use]
 pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
     let none = Behind::default();
@@ -137,8 +142,8 @@ pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFact
             let gone = before.living.difference(&after.living);
             stale.extend(gone.map(|endpoint| Flows { family, frontend, answered: Answered::By(*endpoint) }));
         }
-        // Packets sent before there were rules made flows that lead nowhere. A TCP client would have given up; one that
-        // hasn't may have reached the real owner of an external address.
+        // Packets sent before the rules existed left untranslated entries that reach no endpoint. TCP is excluded: such
+        // a client would have given up, and a surviving connection may be to the real owner of an external address.
         if !tcp && !before.serves && after.serves {
             let nowhere = |frontend| Flows { family, frontend, answered: Answered::Itself };
             stale.extend(addressed(frontend, (family, facts)).map(nowhere));
@@ -147,8 +152,10 @@ pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFact
     stale
 }
 
-/// What must be forgotten in a kernel that nobody watched for a while: every flow that one of these frontends translated to
-/// an endpoint that it doesn't have (now). What `stale` finds by the rules lacks endpoints that were only kept.
+/// Returns the flows to delete after a period in which the kernel was not monitored: every flow that a frontend in
+/// `new` translated to an endpoint that it no longer has.
+///
+/// [`stale_flows`] can miss these, because draining endpoints do not appear in the kernel's rules.
 #[must_use]
 pub fn strays(new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
     let others = |(frontend, behind): (&Frontend, &Behind)| {
@@ -159,7 +166,7 @@ pub fn strays(new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flow
     new.iter().flat_map(others).collect()
 }
 
-/// A frontend by its address; a NodePort's are the node's own.
+/// Expands a frontend into frontends with concrete addresses. A NodePort yields one for each node address.
 fn addressed(frontend: Frontend, (family, facts): (Family, &NodeFacts)) -> impl Iterator<Item = Frontend> {
     let own = facts.node_ips.iter().filter(move |ip| Family::of(**ip) == family && frontend.address.is_none());
     frontend.address.into_iter().chain(own.copied()).map(move |ip| Frontend { address: Some(ip), ..frontend })
@@ -176,7 +183,7 @@ impl fmt::Display for Frontend {
 }
 
 impl fmt::Display for Flows {
-    /// What was wrong, if forgetting them repairs it.
+    /// Formats the selector as a drift description.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "flows to {}", self.frontend)?;
         match &self.answered {
@@ -234,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_and_what_lives() {
+    fn selects_stale_flows_for_each_endpoint_transition() {
         for protocol in [Protocol::Udp, Protocol::Sctp, Protocol::Tcp] {
             let plan = |served: &[&str], kept: &[&str]| [plan(protocol, served, kept)];
             let name = protocol.name().to_uppercase();
@@ -246,10 +253,10 @@ mod tests {
             };
             let tcp = protocol == Protocol::Tcp;
             let unless_tcp = |flows: Vec<String>| if tcp { Vec::new() } else { flows };
-            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[])), by(A), "gone");
+            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[])), by(A), "endpoint removed");
             assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[A])), Vec::<String>::new(), "draining");
             assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[B], &[])), by(A), "drained");
-            assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])), Vec::<String>::new(), "back");
+            assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])), Vec::<String>::new(), "draining endpoint is ready again");
             assert_eq!(forgotten(&plan(&[A], &[]), &plan(&[], &[])), by(A), "no endpoint left");
             assert_eq!(forgotten(&plan(&[A], &[]), &[]), unless_tcp(by(A)), "the service is deleted");
             let early = vec![
@@ -267,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn another_services_endpoint_at_the_same_address_lives() {
+    fn keeps_flows_of_other_service_on_same_frontend() {
         let mut other = plan(Protocol::Tcp, &[B], &[]);
         other.name = "default/other".into();
         let both = [plan(Protocol::Tcp, &[A], &[]), other.clone()];
@@ -276,16 +283,16 @@ mod tests {
     }
 
     #[test]
-    fn policy_keeps_a_frontend_from_serving() {
+    fn local_policy_without_local_endpoints_does_not_serve() {
         let local = PortPlan { internal_local: true, ..plan(Protocol::Udp, &[A], &[]) };
         let found = bindings([&local]);
         let serves: Vec<bool> = found.values().map(|behind| behind.serves).collect();
-        assert_eq!(serves, [true, false], "the NodePort goes anywhere, the ClusterIP stays on the node");
-        assert!(found.values().all(|behind| behind.living.len() == 1), "flows live all the same");
+        assert_eq!(serves, [true, false], "the NodePort uses any endpoint, the ClusterIP only local ones");
+        assert!(found.values().all(|behind| behind.living.len() == 1), "existing flows are preserved on both frontends");
     }
 
     #[test]
-    fn a_flow_is_selected_by_who_answers() {
+    fn matches_flows_by_reply_source() {
         let flow = |to: &str, from: &str| Flow {
             protocol: Protocol::Udp,
             destination: to.parse().unwrap(),
@@ -301,11 +308,11 @@ mod tests {
         let others = Answered::ByOthersThan(BTreeSet::from([A.parse().unwrap()]));
         assert!(others.fits(&flow(vip, B)));
         assert!(!others.fits(&flow(vip, A)));
-        assert!(!others.fits(&flow(vip, vip)), "what nobody translated isn't ours");
+        assert!(!others.fits(&flow(vip, vip)), "untranslated flows are not selected");
     }
 
     #[test]
-    fn strays_are_all_but_the_living() {
+    fn stray_flows_exclude_active_and_draining_endpoints() {
         let found = strays(&bindings([&plan(Protocol::Udp, &[A], &[B])]), (Family::V4, &facts()));
         let text = "answered by none of its 2 endpoints";
         assert_eq!(shown(&found), [format!("UDP 192.0.2.1:30053 {text}"), format!("UDP 10.96.0.53:53 {text}")]);

@@ -10,7 +10,7 @@ use std::net::IpAddr;
 /// The bit of the conntrack mark that identifies a connection to a Service. Firewall rules match on it.
 pub const SERVICE_FLOW_MARK: u32 = 0x1000;
 
-/// What rule planning knows of the host.
+/// The properties of the host's network that rule planning depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostFacts {
     /// Service ranges in which the host has other destinations. Unallocated addresses there are not dropped.
@@ -29,9 +29,9 @@ pub struct HostFacts {
     pub container_networks: Vec<IpNet>,
     /// Published ports that lead to containers on those networks.
     pub published: PublishedPorts,
-    /// Restrictions for the families in which the host does not forward packets by itself.
+    /// Forwarding restrictions, for the families in which the host would not otherwise forward packets.
     pub transit_guards: Vec<TransitGuard>,
-    /// Add no rule that accepts traffic past the host's firewall.
+    /// If set, no rule is added that accepts traffic past the host's firewall.
     pub leave_firewall_closed: bool,
 }
 

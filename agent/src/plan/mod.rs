@@ -1,7 +1,8 @@
-//! From a node's view to the rules its kernel should hold, and from what it holds to the steps between. Pure.
+//! Rule planning: computes the kernel rules for a node's view, and the operations that install them.
 //!
-//! `service` says what a service asks of any kernel, a [`Plane`] turns that into rules and a difference of rules into ops,
-//! [`compile`] does so for a whole view. No IO, no clock, no randomness.
+//! [`service`] describes what a Service requires of any data plane. Each [`Plane`] turns that description into rules,
+//! and a difference between rules into operations. [`compile()`] does this for a whole view. All of it is pure: no IO,
+//! no clock and no randomness.
 
 pub mod compile;
 pub mod flows;
@@ -26,59 +27,61 @@ pub use plane::{Plane, Style};
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// An address family; each has tables of its own.
+/// An IP address family. Each family has its own kernel tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
-    /// IPv4: iptables.
+    /// IPv4.
     V4,
-    /// IPv6: ip6tables.
+    /// IPv6.
     V6,
 }
 
 impl Family {
-    /// Both.
+    /// Both address families.
     pub const ALL: [Self; 2] = [Self::V4, Self::V6];
 
-    /// Family of an address.
+    /// Returns the family of `address`.
     #[must_use]
     pub fn of(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::V4 } else { Self::V6 }
     }
 }
 
-/// What compiling needs to know of the node itself.
+/// The properties of the local node that rule planning depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeFacts {
-    /// Name of the node: an endpoint with this node name is local.
+    /// The node's name. An endpoint with this node name is local.
     pub node_name: String,
-    /// Addresses of the node; a NodePort is reached at each.
+    /// The node's addresses. NodePorts are served on each of them.
     pub node_ips: Vec<IpAddr>,
-    /// Chain names.
+    /// The iptables chain names.
     pub names: Names,
-    /// Sources that are inside: the cluster's pods, or this node's. Others are masqueraded on their way to a ClusterIP.
-    /// Empty = unknown, so nobody is.
+    /// Source ranges that count as internal: the pod CIDRs of the cluster or of this node. ClusterIP traffic from other
+    /// sources is masqueraded. If empty, the ranges are unknown and no traffic is masqueraded for this reason.
     pub local_cidrs: Vec<IpNet>,
-    /// Ranges that ClusterIPs come from; see also [`NodeFacts::exclusive_ranges`]. Empty = not known yet.
+    /// The ranges that ClusterIPs are allocated from; empty if not yet known. See also [`NodeFacts::exclusive_ranges`].
     pub service_cidrs: Vec<IpNet>,
-    /// Where the agent finds the cluster's servers: no service may take their traffic, or nothing would ever end that.
+    /// The addresses at which the agent reaches the servers. No Service may capture this traffic, because the agent
+    /// could then never receive the update that removes the rule.
     pub servers: Vec<SocketAddr>,
-    /// Masquerade everything that goes to a ClusterIP.
+    /// Whether to masquerade all ClusterIP traffic.
     pub masquerade_all: bool,
     /// Has no effect, since no rule drops invalid packets. Kept for programs that set it.
     #[doc(hidden)]
     pub tcp_be_liberal: bool,
-    /// The host's network.
+    /// The host's network configuration.
     pub host: HostFacts,
 }
 
 impl NodeFacts {
-    /// The Service ranges of a family that the host uses for nothing else. Unallocated addresses in them are dropped.
+    /// Returns the Service ranges of `family` that the host uses for nothing else. Traffic to unallocated addresses in
+    /// them is dropped.
     pub fn exclusive_ranges(&self, family: Family) -> impl Iterator<Item = IpNet> {
         let ranges = self.service_cidrs.iter().copied().filter(move |range| Family::of(range.addr()) == family);
         ranges.filter(|range| !self.host.shared_ranges.contains(range))
     }
 
-    /// The inside range of a family, if known.
+    /// Returns the internal source range of `family`, if known.
     #[must_use]
     pub fn local_cidr(&self, family: Family) -> Option<IpNet> {
         self.local_cidrs.iter().find(|cidr| Family::of(cidr.addr()) == family).copied()

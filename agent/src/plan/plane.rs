@@ -1,8 +1,13 @@
-//! What the data planes have in common: a service becomes rules, a change of rules becomes ops, and what a kernel holds
-//! becomes, by ops, what it should hold. Each mechanism of the kernel's has a plane; everything else is written once.
+//! The interface that the nftables, iptables and IPVS data planes implement.
 //!
-//! Laws, for every plane: executing `diff(observed, desired)` makes the kernel hold `desired`, and then `diff` is empty;
-//! the ops of a `step` lead where a `diff` would; a step costs O(changed services); nothing foreign is touched.
+//! A [`Plane`] compiles a Service into rules, turns rule changes into operations, and diffs the observed kernel state
+//! against the desired state. The code around it is generic over the plane.
+//!
+//! Invariants for every plane:
+//! - After `diff(observed, desired)` is executed, the kernel contains `desired` and a further `diff` is empty.
+//! - The operations from `step` produce the same kernel state as those from `diff`.
+//! - `step` costs O(changed Services).
+//! - Kernel objects that belong to other programs are never modified.
 
 use crate::plan::compile::{Changes, Desired};
 use crate::plan::trace::{Packet, Traced};
@@ -10,63 +15,68 @@ use crate::plan::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::fmt;
 
-/// A mechanism of the kernel's.
+/// Rule planning for one kernel mechanism: nftables, iptables or IPVS.
 pub trait Plane: Clone + fmt::Debug + PartialEq + Send + Sync + Sized + 'static {
-    /// What one service asks for.
+    /// The compiled rules of one Service.
     type Rules: Clone + fmt::Debug + PartialEq + Send + Sync;
-    /// What services share.
+    /// The resources shared between Services, such as allocated IDs and reference-counted set elements.
     type Book: Clone + fmt::Debug + Default + PartialEq + Send + Sync;
-    /// What a kernel holds of ours; by default nothing.
+    /// Fairlead's objects as read from the kernel. The default value is an empty kernel.
     type Observed: Default + Send;
-    /// One step of a kernel; shown, it says what was wrong if it is a repair.
+    /// One kernel operation. Its `Display` output describes the drift that the operation repairs.
     type Op: Clone + fmt::Debug + fmt::Display + PartialEq + Send + Sync;
 
-    /// Compiles one service for a node and its zone, close to what it was; `None`: it asks for nothing.
+    /// Compiles one Service for a node and its zone, staying as close as possible to its previous rules. Returns `None`
+    /// if the Service needs no rules.
     fn service(
         view: &ServiceView,
-        place: (&NodeFacts, &str),
-        was: (Option<&Self::Rules>, &mut Self::Book),
+        node_and_zone: (&NodeFacts, &str),
+        previous: (Option<&Self::Rules>, &mut Self::Book),
     ) -> Option<Self::Rules>;
 
-    /// Notes changes in the book: the ops that bring them about in a kernel that holds what was before, and whether they
-    /// are all there is to it. If not, the kernel must be read.
+    /// Records `changes` in the shared resources and returns the operations that apply them to a kernel that contains
+    /// the previous rules.
+    ///
+    /// The flag is `true` if the operations cover the whole update. Otherwise the caller must read the kernel and call
+    /// [`Plane::diff`].
     fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Self::Book) -> (Vec<Self::Op>, bool);
 
-    /// Makes the book anew, whatever is in it, and takes over what is free to choose (numbers, order) from a kernel, so that
-    /// what it holds already needs no change.
+    /// Rebuilds the shared resources from scratch, reusing the kernel's arbitrary choices (IDs, marks, slot order) so
+    /// that rules that are already installed need no change.
     fn adopt(desired: &mut Desired<Self>, observed: &Self::Observed);
 
-    /// From an observed kernel to the desired one.
+    /// Returns the operations that turn the `observed` kernel state into the `desired` one.
     fn diff(observed: &Self::Observed, desired: &Desired<Self>, style: Style) -> Vec<Self::Op>;
 
-    /// Ops that forget flows which `diff` can't know to be stale, since nobody watched the kernel: none of a flow to an endpoint
-    /// that is served or kept.
+    /// Returns operations that delete stale conntrack entries that [`Plane::diff`] cannot detect because the kernel was
+    /// not monitored for a while. They never select a flow to an active or draining endpoint.
     fn strays(desired: &Desired<Self>) -> Vec<Self::Op> {
         let _ = desired;
         Vec::new()
     }
 
-    /// True if the desired rules include the fixed rules of a family, and so its transit guard.
+    /// Returns `true` if the desired rules include the fixed rules of `family`, and therefore its transit guard.
     fn uses(desired: &Desired<Self>, family: Family) -> bool;
 
-    /// Does to it what executing the ops does to a kernel.
+    /// Updates `observed` as if the kernel had executed `ops`.
     fn replay(observed: &mut Self::Observed, ops: &[Self::Op]);
 
-    /// As text, in the words of the kernel's own tools.
+    /// Renders `observed` in the syntax of the data plane's command-line tools.
     fn render(observed: &Self::Observed, facts: &NodeFacts) -> String;
 
-    /// True if an op of an audit repairs something that somebody changed; flows are forgotten on suspicion only.
+    /// Returns `true` if `op`, when produced by a drift check, repairs an external change. Conntrack deletions do not
+    /// count, because they are only precautionary.
     fn is_repair(op: &Self::Op) -> bool;
 
-    /// Follows packets through what a kernel was seen to hold, one answer a packet; never through our intent.
+    /// Traces each packet through the observed rules, never the desired ones. Returns one trace per packet.
     fn trace(observed: &Self::Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced>;
 }
 
-/// How `diff` changes what can be changed in part.
+/// How [`Plane::diff`] updates objects that support partial changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Style {
-    /// Entry by entry.
+    /// Insert and delete individual entries.
     Edit,
-    /// As a whole: for a kernel that refused an edit.
+    /// Rewrite the whole object. Used after the kernel has rejected an update.
     Rewrite,
 }

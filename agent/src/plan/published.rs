@@ -27,7 +27,7 @@ pub struct PublishedPort {
 pub struct PublishedPorts(BTreeMap<(Family, Protocol, Option<IpAddr>, u16), SocketAddr>);
 
 impl PublishedPorts {
-    /// The container behind an endpoint, if the endpoint is a published port of the host with these addresses.
+    /// Returns the container address for `endpoint`, if it is a published port on one of the `host` addresses.
     #[must_use]
     pub fn container(&self, protocol: Protocol, endpoint: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
         let get = |address| self.0.get(&(Family::of(endpoint.ip()), protocol, address, endpoint.port())).copied();
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_hosts_own_addresses_in_the_same_family_and_protocol_lead_to_a_container() {
+    fn resolves_only_matching_host_address_family_and_protocol() {
         let port = |host_address: Option<&str>, host_port, container: &str| PublishedPort {
             protocol: Protocol::Tcp,
             host_address: host_address.map(|ip| ip.parse().unwrap()),

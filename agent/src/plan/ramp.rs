@@ -1,7 +1,11 @@
-//! Slow start: an endpoint that becomes ready comes up to its full share in steps. Pure: `now` is an argument.
+//! Slow start: raises the weight of a newly ready endpoint to its full value in steps. Pure; callers pass the time.
 //!
-//! Laws: a service without the annotation is never touched; an endpoint that was ready when its service was first seen has
-//! its full share (a restarted agent ramps nothing); a ramp ends; equal ramps weigh the same as no ramp.
+//! Invariants:
+//! - A Service without the slow-start annotation is never modified.
+//! - An endpoint that was ready when its Service was first seen has its full weight, so an agent restart starts no
+//!   ramp.
+//! - Every ramp ends.
+//! - Endpoints that are all at the same step have the same relative weights as without slow start.
 
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::Endpoint;
@@ -9,27 +13,29 @@ use fairlead_proto::view::{EndpointId, NamespacedName, ServiceView, endpoint_id}
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Steps of a ramp: at each an endpoint's share grows by a tenth.
+/// The number of steps in a ramp. Each step adds a tenth of the endpoint's full weight.
 pub const STEPS: u32 = 10;
 
-/// Services with a slow start, and since when each of their endpoints is ready.
+/// Tracks when each endpoint became ready, for the Services that use slow start.
 #[derive(Clone, Debug, Default)]
 pub struct Ramps {
     services: BTreeMap<NamespacedName, Ramp>,
-    /// Those of which some endpoint is on its way: the only ones that time changes.
+    /// The Services with an endpoint below its full weight. Only their weights depend on the time.
     rising: BTreeSet<NamespacedName>,
 }
 
+/// The slow-start state of one Service.
 #[derive(Clone, Debug, Default)]
 struct Ramp {
-    /// Length of one step, milliseconds.
+    /// The duration of one step, in milliseconds.
     step_ms: u64,
-    /// When it became ready; `None`: before we looked.
+    /// When each endpoint became ready, or `None` if it was already ready when the Service was first seen.
     since: BTreeMap<EndpointId, Option<u64>>,
 }
 
 impl Ramps {
-    /// Notes a service's endpoints; `None`: there is no such service. `now_ms` counts from any fixed moment.
+    /// Records the current endpoints of a Service, or removes the Service if `service` is `None`. `now_ms` is measured
+    /// from an arbitrary fixed instant.
     pub fn note(&mut self, name: &NamespacedName, service: Option<&ServiceView>, now_ms: u64) {
         let Some((service, seconds)) = service.and_then(|service| Some((service, seconds(service)?))) else {
             self.forget(name);
@@ -56,13 +62,13 @@ impl Ramps {
         self.rising.remove(name);
     }
 
-    /// Forgets services that are no more.
+    /// Removes the Services for which `exists` returns `false`.
     pub fn keep(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
         self.services.retain(|name, _| exists(name));
         self.rising.retain(|name| exists(name));
     }
 
-    /// The service with the weights that its endpoints have at a time.
+    /// Returns `service` with the endpoint weights that apply at `now_ms`.
     #[must_use]
     pub fn paced<'a>(&self, name: &NamespacedName, service: &'a ServiceView, now_ms: u64) -> Cow<'a, ServiceView> {
         let Some(ramp) = self.services.get(name).filter(|ramp| ramp.is_rising(now_ms)) else {
@@ -77,7 +83,8 @@ impl Ramps {
         Cow::Owned(paced)
     }
 
-    /// Services of which some endpoint reached another step between two times. O(services on their way).
+    /// Returns the Services in which an endpoint advanced a step between the two times, and stops tracking completed
+    /// ramps as active. Costs O(ramping Services).
     #[must_use]
     pub fn due(&mut self, before_ms: u64, now_ms: u64) -> BTreeSet<NamespacedName> {
         let Self { services, rising } = self;
@@ -87,7 +94,7 @@ impl Ramps {
         due
     }
 
-    /// When the next step is due; `None`: everything has its full share.
+    /// Returns the time of the next step, or `None` if every endpoint has its full weight.
     #[must_use]
     pub fn next(&self, now_ms: u64) -> Option<u64> {
         let next = |ramp: &Ramp| {
@@ -107,7 +114,7 @@ impl Ramp {
         self.since.values().map(move |since| self.step(*since, now_ms))
     }
 
-    /// From 1 at once to all of them.
+    /// Returns an endpoint's current step, from 1 when it becomes ready up to [`STEPS`].
     fn step(&self, since: Option<u64>, now_ms: u64) -> u32 {
         let Some(since) = since.filter(|_| self.step_ms > 0) else {
             return STEPS;
@@ -117,7 +124,7 @@ impl Ramp {
     }
 }
 
-/// The slow start that a service asks for.
+/// Returns the slow-start duration from the Service's annotation, if it is valid and non-zero.
 fn seconds(service: &ServiceView) -> Option<u32> {
     let item = service.item();
     let text = item.annotations.get(annotations::SLOW_START)?;
@@ -149,32 +156,32 @@ mod tests {
     }
 
     #[test]
-    fn a_new_endpoint_comes_up_in_steps_and_the_ramp_ends() {
+    fn ramps_new_endpoint_up_to_full_weight() {
         let mut ramps = Ramps::default();
         ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 5_000);
         let both = service(&[("a", true), ("b", true)]);
-        assert_eq!(weights(&ramps, &both, 5_000), [None, None], "what was there has its share");
+        assert_eq!(weights(&ramps, &both, 5_000), [None, None], "an endpoint that was already ready has its full weight");
         ramps.note(&name(), Some(&both), 10_000);
         assert_eq!(weights(&ramps, &both, 10_000), [Some(10), Some(1)]);
         assert_eq!(ramps.next(10_000), Some(11_000));
         assert_eq!(weights(&ramps, &both, 14_500), [Some(10), Some(5)]);
         assert_eq!(ramps.due(14_500, 14_900), [].into());
         assert_eq!(ramps.due(14_500, 15_000), [name()].into());
-        // Another change of the service doesn't begin it anew.
+        // An unrelated update of the Service does not restart the ramp.
         ramps.note(&name(), Some(&both), 15_000);
         assert_eq!(weights(&ramps, &both, 18_999), [Some(10), Some(9)]);
         assert_eq!(weights(&ramps, &both, 19_000), [None, None]);
         assert_eq!(ramps.next(19_000), None);
-        assert_eq!(ramps.due(15_000, 19_000), [name()].into(), "the last step is one too");
-        assert_eq!((ramps.due(15_000, 19_000), ramps.rising.len()), ([].into(), 0), "time changes it no more");
-        // One that falls and rises begins again.
+        assert_eq!(ramps.due(15_000, 19_000), [name()].into(), "the final step is reported too");
+        assert_eq!((ramps.due(15_000, 19_000), ramps.rising.len()), ([].into(), 0), "a completed ramp is no longer tracked");
+        // An endpoint that becomes unready and then ready again restarts its ramp.
         ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 20_000);
         ramps.note(&name(), Some(&both), 21_000);
         assert_eq!(weights(&ramps, &both, 21_000), [Some(10), Some(1)]);
     }
 
     #[test]
-    fn without_the_annotation_nothing_is_touched() {
+    fn ignores_service_without_annotation() {
         let mut ramps = Ramps::default();
         ramps.note(&name(), Some(&service(&[("a", true)])), 0);
         let more = ServiceView::new(&ServiceItem::default(), service(&[("a", true), ("b", true)]).endpoints);

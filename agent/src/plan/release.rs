@@ -1,49 +1,53 @@
-//! Endpoints that left their service while their pods go on: a selector or a label changed. Pure: `now` is an argument.
+//! Tracks released endpoints: those that left a Service through a selector or label change while their pods keep
+//! running. Pure; callers pass the time.
 //!
-//! As in Kubernetes they get nothing new and their TCP connections live on (a switch from blue to green cuts nobody), but
-//! not for ever: after [`LINGER_MS`] what is left is cut, and its clients connect to where the service is now.
-//! Laws: nothing new reaches a released endpoint; one that comes back is an endpoint like others.
+//! As in Kubernetes, a released endpoint gets no new connections but keeps its TCP connections, so a blue-green switch
+//! interrupts no client. After [`LINGER_MS`] the remaining connections are cut, and their clients reconnect to the
+//! current endpoints.
+//!
+//! Invariants: a released endpoint never gets a new connection, and one that rejoins the Service is treated like any
+//! other endpoint.
 
 use fairlead_proto::v1::Endpoint;
 use fairlead_proto::view::{EndpointId, NamespacedName, ServiceView, endpoint_id};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long a released endpoint keeps its connections, milliseconds.
+/// How long a released endpoint keeps its connections, in milliseconds.
 pub const LINGER_MS: u64 = 600_000;
 
-/// Released endpoints of services, each with the time until which it keeps its connections.
+/// The released endpoints of each Service, with their expiry times.
 #[derive(Clone, Debug, Default)]
 pub struct Releases {
     services: BTreeMap<NamespacedName, BTreeMap<EndpointId, (u64, Endpoint)>>,
-    /// When the first one's time is over: before that, time changes nothing.
+    /// The earliest expiry time. [`Self::expire`] has nothing to do before it.
     next: Option<u64>,
 }
 
 impl Releases {
-    /// Notes endpoints that were released. `now_ms` counts from any fixed moment.
+    /// Records newly released endpoints. `now_ms` is measured from an arbitrary fixed instant.
     pub fn note(&mut self, released: &[(NamespacedName, Endpoint)], now_ms: u64) {
         for (name, endpoint) in released {
-            // Not serving: of datagrams, which have no end of their own, nothing lives on.
+            // Marked as not serving, so that UDP and SCTP flows are deleted: they might otherwise never end.
             let released = Endpoint { ready: false, serving: false, weight: Some(0), ..endpoint.clone() };
             let until = now_ms + LINGER_MS;
             self.next = Some(self.next.map_or(until, |next| next.min(until)));
-            // Once more: its time begins anew.
+            // Releasing an endpoint again restarts its timer.
             self.services.entry(name.clone()).or_default().insert(endpoint_id(endpoint), (until, released));
         }
     }
 
-    /// Forgets a service that is no more.
+    /// Removes the released endpoints of a deleted Service.
     pub fn forget(&mut self, name: &NamespacedName) {
         self.services.remove(name);
     }
 
-    /// Forgets services that are no more.
+    /// Removes the Services for which `exists` returns `false`.
     pub fn keep(&mut self, exists: impl Fn(&NamespacedName) -> bool) {
         self.services.retain(|name, _| exists(name));
     }
 
-    /// Forgets those whose time is over. The services that change by it.
+    /// Removes the expired endpoints and returns the Services that they belonged to.
     pub fn expire(&mut self, now_ms: u64) -> BTreeSet<NamespacedName> {
         let mut changed = BTreeSet::new();
         if self.next.is_none_or(|next| next > now_ms) {
@@ -61,7 +65,7 @@ impl Releases {
         changed
     }
 
-    /// The service with its released endpoints beside the others.
+    /// Returns `service` with its released endpoints added, except those whose address belongs to a current endpoint.
     #[must_use]
     pub fn shown<'a>(&self, name: &NamespacedName, service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
         let Some(released) = self.services.get(name) else {
@@ -75,7 +79,7 @@ impl Releases {
         Cow::Owned(service)
     }
 
-    /// When the next one's time is over.
+    /// Returns the earliest time at which an endpoint may expire.
     #[must_use]
     pub fn next(&self) -> Option<u64> {
         self.next
@@ -103,7 +107,7 @@ mod tests {
         Endpoint { address: address.into(), ready: true, serving: true, ports, ..Endpoint::default() }
     }
 
-    /// Who gets new connections, and who keeps what it has.
+    /// Returns the addresses of the active endpoints and of the draining endpoints.
     fn plan(releases: &Releases, view: &ServiceView) -> (Vec<String>, Vec<String>) {
         let shown = releases.shown(&name(), Cow::Borrowed(view));
         let plan = ports(&shown, &NodeFacts::default(), ("", Family::V4)).remove(0);
@@ -116,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_endpoint_keeps_its_tcp_connections_for_a_while() {
+    fn released_endpoint_keeps_tcp_connections_until_expiry() {
         let (blue, green) = ("10.244.0.1", "10.244.0.2");
         let mut releases = Releases::default();
         releases.note(&[(name(), endpoint("UDP", blue))], 0);
@@ -124,24 +128,24 @@ mod tests {
         releases.forget(&name());
         releases.note(&[(name(), endpoint("TCP", blue))], 500);
         releases.note(&[(name(), endpoint("TCP", blue))], 1_000);
-        assert_eq!(releases.services[&name()].len(), 1, "one endpoint is noted once, however often it comes and goes");
+        assert_eq!(releases.services[&name()].len(), 1, "an endpoint that is released twice is recorded once");
         let tcp = service("TCP", &[green]);
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], vec![blue.to_owned()]));
-        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), vec![blue.to_owned()]), "nothing new");
-        assert_eq!(plan(&releases, &service("TCP", &[blue])), (vec![blue.to_owned()], Vec::new()), "it is back");
+        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), vec![blue.to_owned()]), "a released endpoint gets no new connections");
+        assert_eq!(plan(&releases, &service("TCP", &[blue])), (vec![blue.to_owned()], Vec::new()), "the endpoint rejoined the Service");
         assert_eq!(releases.expire(LINGER_MS), [].into());
-        assert_eq!(releases.next(), Some(1_000 + LINGER_MS), "its time began anew");
+        assert_eq!(releases.next(), Some(1_000 + LINGER_MS), "the second release restarted the timer");
         assert_eq!(releases.expire(1_000 + LINGER_MS), [name()].into());
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], Vec::new()));
         assert_eq!(releases.next(), None);
     }
 
     #[test]
-    fn a_deleted_services_are_forgotten() {
+    fn removes_released_endpoints_of_deleted_service() {
         let mut releases = Releases::default();
         releases.note(&[(name(), endpoint("TCP", "10.244.0.1"))], 0);
         releases.forget(&name());
-        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), Vec::new()), "another of its name has none");
+        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), Vec::new()), "a recreated Service inherits no endpoints");
         assert_eq!(releases.expire(LINGER_MS), [].into());
         assert_eq!(releases.next(), None);
     }

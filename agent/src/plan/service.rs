@@ -1,7 +1,7 @@
-//! What a service asks of any data plane: its addresses, and the endpoints that each kind of traffic may reach.
+//! The data-plane-independent plan for a Service: its addresses, and the endpoints that each kind of traffic may reach.
 //!
-//! The rules are kube-proxy's (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and KEP-4444 for
-//! traffic distribution). Whatever doesn't make sense in the input (port 0, not an address) is left out, never guessed.
+//! Endpoint selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and
+//! KEP-4444 for traffic distribution). Invalid input, such as port 0 or an unparsable address, is skipped.
 
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
@@ -24,7 +24,7 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// From Kubernetes' spelling; empty means TCP.
+    /// Parses a Kubernetes protocol name. An empty string means TCP.
     #[must_use]
     pub fn from_kubernetes(text: &str) -> Option<Self> {
         match text {
@@ -35,7 +35,7 @@ impl Protocol {
         }
     }
 
-    /// As rules and hashes spell it.
+    /// Returns the lowercase name used in rules and chain-name hashes.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -46,85 +46,87 @@ impl Protocol {
     }
 }
 
-/// An endpoint and its share of new connections, relative to the others of its list.
+/// An endpoint and its share of new connections, relative to the other endpoints in its list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Backend {
-    /// Where it is.
+    /// The endpoint's address and port.
     pub address: SocketAddr,
-    /// Its weight, at least 1; the weights of a list have no common divisor, so equal ones are 1.
+    /// The weight, at least 1. The weights in a list are divided by their greatest common divisor, so equal weights are
+    /// all 1.
     pub weight: u32,
 }
 
-/// One port of a service in one address family.
+/// The plan for one Service port in one address family.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PortPlan {
-    /// `namespace/name`, or `namespace/name:port` for a named port: what chain names are hashed from.
+    /// `namespace/name`, or `namespace/name:port` for a named port. Chain names are hashed from this.
     pub name: String,
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// Port of the addresses below.
+    /// The Service port, used with the ClusterIPs, external IPs and load-balancer IPs.
     pub port: u16,
     /// ClusterIPs of this family, except those that conflict with the host's networks.
     pub cluster_ips: Vec<IpAddr>,
-    /// External addresses of this family.
+    /// External IPs of this family.
     pub external_ips: Vec<IpAddr>,
-    /// Load balancers' addresses of this family.
+    /// Load-balancer IPs of this family.
     pub load_balancer_ips: Vec<IpAddr>,
-    /// Sources that the load balancers' addresses admit; empty = all.
+    /// The source ranges allowed to reach the load-balancer IPs and the NodePort. Empty allows all sources.
     pub source_ranges: Vec<IpNet>,
-    /// Port on every node, if any.
+    /// The NodePort, if any.
     pub node_port: Option<u16>,
-    /// Port at which load balancers ask every node for its endpoints, if any.
+    /// The port on which load balancers check whether a node has local endpoints, if any.
     pub health_check_node_port: Option<u16>,
-    /// Seconds for which a client stays with its endpoint, if it does.
+    /// The session affinity timeout in seconds, if affinity is enabled.
     pub affinity_seconds: Option<u32>,
-    /// How an endpoint is chosen, if the service says so.
+    /// The load-balancing algorithm, if the Service's annotation selects one.
     pub scheduler: Option<Scheduler>,
-    /// ClusterIP traffic stays on this node.
+    /// Whether `internalTrafficPolicy` is `Local`: ClusterIP traffic reaches only this node's endpoints.
     pub internal_local: bool,
-    /// Traffic from outside stays on this node.
+    /// Whether `externalTrafficPolicy` is `Local`: external traffic reaches only this node's endpoints.
     pub external_local: bool,
-    /// Endpoints of traffic that may go anywhere.
+    /// The active endpoints for traffic under the `Cluster` policy.
     pub cluster: Vec<Backend>,
-    /// Endpoints on this node.
+    /// The active endpoints on this node, for traffic under the `Local` policy.
     pub local: Vec<Backend>,
-    /// Endpoints that get nothing new, but whose connections live on: terminating ones until they are gone, and not ready
-    /// ones with TCP. Not those of a silent node.
+    /// The draining endpoints, which get no new connections but keep their existing ones. These are the unselected
+    /// endpoints that are still serving (terminating ones, for example) and, for TCP, also those that are not.
+    /// Endpoints on a node whose lease has expired are excluded.
     pub kept: Vec<SocketAddr>,
-    /// There is some usable endpoint somewhere, even if policy keeps it out of both lists.
+    /// Whether the port has a usable endpoint on any node, even if the traffic policy excludes it from both lists.
     pub has_endpoints: bool,
 }
 
 impl PortPlan {
-    /// It has an address that is meant for traffic from outside.
+    /// Returns `true` if the port has a NodePort, an external IP or a load-balancer IP.
     #[must_use]
     pub fn is_external(&self) -> bool {
         self.node_port.is_some() || !self.external_ips.is_empty() || !self.load_balancer_ips.is_empty()
     }
 
-    /// Endpoints that ClusterIP traffic reaches.
+    /// Returns the endpoints that receive ClusterIP traffic.
     #[must_use]
     pub fn internal(&self) -> &[Backend] {
         if self.internal_local { &self.local } else { &self.cluster }
     }
 
-    /// Endpoints that traffic from outside reaches.
+    /// Returns the endpoints that receive traffic from outside the cluster.
     #[must_use]
     pub fn outside(&self) -> &[Backend] {
         if self.external_local { &self.local } else { &self.cluster }
     }
 }
 
-/// A node as endpoints see it.
+/// The local node's name and zone, used to select nearby endpoints.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
-    /// Name of the node.
+    /// The node's name.
     pub node: &'a str,
-    /// Its zone; empty = unknown.
+    /// The node's zone; empty if unknown.
     pub zone: &'a str,
 }
 
-/// Every port of a service in one family; empty if the service has no ClusterIP in it.
+/// Plans every port of `service` in one family. Returns nothing if the Service has no ClusterIP in that family.
 #[must_use]
 pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Family)) -> Vec<PortPlan> {
     let item = &service.item();
@@ -165,13 +167,13 @@ pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Fa
     ports
 }
 
-/// True if a Service has the DNS port, so that a host may name its ClusterIP as a resolver.
+/// Returns `true` if the Service has port 53, so that a host may use its ClusterIP as a DNS resolver.
 #[must_use]
 pub fn serves_dns(item: &ServiceItem) -> bool {
     item.ports.iter().any(|port| port.port == 53)
 }
 
-/// `namespace/name`, with `:port` for a named port.
+/// Returns `namespace/name`, followed by `:port` if the port is named.
 #[must_use]
 pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
     if port.name.is_empty() {
@@ -181,7 +183,8 @@ pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
     }
 }
 
-/// Endpoints that serve a port, by address: sorted, each once. A published port of this host is replaced by its container.
+/// Returns the endpoints that serve `port`, keyed by address. A published port of this host is replaced by its
+/// container's address.
 fn backends<'a>(
     endpoints: &'a [Endpoint],
     port: &ServicePort,
@@ -191,7 +194,7 @@ fn backends<'a>(
     let protocol = Protocol::from_kubernetes(&port.protocol);
     let mut found: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
     for endpoint in endpoints {
-        // Some planes take nothing at all with an address that no host can have.
+        // Skip addresses that no host can have: some data planes would reject the whole update.
         let address = endpoint.address.parse::<IpAddr>().ok();
         let Some(address) = address.filter(|address| !address.is_unspecified() && !address.is_multicast()) else {
             continue;
@@ -206,7 +209,7 @@ fn backends<'a>(
         let address = SocketAddr::new(address, target);
         let container =
             protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
-        // Two pods at one address and port (host network): the one that may take traffic decides.
+        // Host-network pods can share an address and port. Use the one that is most eligible for traffic.
         let slot = found.entry(container.unwrap_or(address)).or_insert(endpoint);
         if rank(endpoint) > rank(slot) {
             *slot = endpoint;
@@ -215,6 +218,7 @@ fn backends<'a>(
     found
 }
 
+/// Ranks an endpoint's eligibility for new connections: 2 if ready, 1 if usable as a fallback, otherwise 0.
 fn rank(endpoint: &Endpoint) -> u8 {
     match weight(endpoint) {
         0 => 0,
@@ -223,18 +227,18 @@ fn rank(endpoint: &Endpoint) -> u8 {
     }
 }
 
-/// Its weight; one of weight 0 gets no new connection.
+/// Returns the endpoint's weight, 1 by default. An endpoint with weight 0 gets no new connections.
 fn weight(endpoint: &Endpoint) -> u32 {
     endpoint.weight.unwrap_or(1)
 }
 
-/// Endpoints with their weights, without the weights' common divisor.
+/// Converts endpoints to [`Backend`]s, dividing the weights by their greatest common divisor.
 fn weighted<'a>(endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)>) -> Vec<Backend> {
     let mut list: Vec<Backend> =
         endpoints.map(|(address, endpoint)| Backend { address: *address, weight: weight(endpoint) }).collect();
     let divisor = list.iter().fold(0, |divisor, backend| gcd(divisor, backend.weight)).max(1);
     list.iter_mut().for_each(|backend| backend.weight /= divisor);
-    // Of these there are many, for long.
+    // These lists are numerous and long-lived, so spare capacity adds up.
     list.shrink_to_fit();
     list
 }
@@ -246,11 +250,12 @@ fn gcd(mut one: u32, mut other: u32) -> u32 {
     one
 }
 
-/// Used only while no endpoint is ready: terminating, but still serving.
+/// Returns `true` if the endpoint is terminating but still serving. Such endpoints are used only if none is ready.
 fn is_fallback(endpoint: &Endpoint) -> bool {
     endpoint.serving && endpoint.terminating
 }
 
+/// Fills in the endpoint lists of `plan` according to its traffic policies and traffic distribution.
 fn choose(plan: &mut PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>, (place, distribution): (Place<'_>, &str)) {
     let pick = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<Backend> {
         weighted(backends.iter().filter(|(_, endpoint)| weight(endpoint) > 0 && wanted(endpoint)))
@@ -280,7 +285,8 @@ fn kept(plan: &PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>) -> Vec<Sock
     kept.map(|(address, _)| *address).collect()
 }
 
-/// The ready endpoints that `spec.trafficDistribution` prefers; `None` if it prefers none or none of them is ready.
+/// Returns the ready endpoints that `spec.trafficDistribution` prefers, or `None` if there is no preference or no such
+/// endpoint.
 fn preferred(
     backends: &BTreeMap<SocketAddr, &Endpoint>,
     (place, distribution): (Place<'_>, &str),
@@ -307,7 +313,8 @@ fn addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
     addresses
 }
 
-/// Addresses from outside that nobody else has: a ClusterIP belongs to the service that got it, whoever else claims it.
+/// Parses external addresses and removes those that a Service may not claim: addresses in a Service range, which are
+/// reserved for ClusterIPs, and the address and TCP port of a server.
 fn free(texts: &[String], (protocol, port): (Protocol, u16), (facts, family): (&NodeFacts, Family)) -> Vec<IpAddr> {
     let mut free = addresses(texts, family);
     free.retain(|address| {
@@ -338,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_claims_a_cluster_ip_or_a_servers_port() {
+    fn external_ips_cannot_claim_cluster_ip_or_server_port() {
         let facts = NodeFacts {
             service_cidrs: vec!["10.96.0.0/12".parse().unwrap()],
             servers: vec!["10.0.0.1:7400".parse().unwrap()],
@@ -350,7 +357,7 @@ mod tests {
             free.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(left(Protocol::Tcp, 7400), ["192.0.2.1"]);
-        assert_eq!(left(Protocol::Tcp, 80), ["10.0.0.1", "192.0.2.1"], "another port of that host");
+        assert_eq!(left(Protocol::Tcp, 80), ["10.0.0.1", "192.0.2.1"], "other ports of a server's host can be claimed");
         assert_eq!(left(Protocol::Udp, 7400), ["10.0.0.1", "192.0.2.1"]);
     }
 }

@@ -1,8 +1,10 @@
-//! What it means to follow a packet through rules: the packet, the ways it may take, and where they end. Each plane has a
-//! tracer of its own, which reads what a kernel was seen to hold; here is what they share. Pure.
+//! Types shared by the packet tracers. Each data plane has its own tracer, which evaluates the rules observed in the
+//! kernel. Pure.
 //!
-//! Only the first packet of a connection is followed: the others do what conntrack remembers of it. INVARIANT: the shares
-//! of a packet's ends add up to 1, and a rule that isn't understood ends in [`End::Unknown`], never in a guess.
+//! Only the first packet of a connection is traced, because later packets follow its conntrack entry.
+//!
+//! Invariants: the probabilities of a packet's outcomes sum to 1, and an unrecognized rule yields
+//! [`TraceOutcome::Unknown`] rather than a guess.
 
 use crate::plan::NodeFacts;
 use crate::plan::service::Protocol;
@@ -12,66 +14,68 @@ use std::net::{IpAddr, SocketAddr};
 /// The effect of the rule that sets [`crate::plan::host::SERVICE_FLOW_MARK`].
 pub const MARKS_SERVICE_FLOW: &str = "marks the connection as Service traffic";
 
-/// First packet of a connection. It is taken to enter by a guarded interface and to leave by another one.
+/// The first packet of a connection. It is assumed to enter through an interface that the transit guard covers and to
+/// leave through another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
-    /// Where it comes from; an address of the node: made on the node.
+    /// The source address. If it is a node address, the packet is locally generated.
     pub source: IpAddr,
-    /// Where it goes.
+    /// The destination address and port.
     pub destination: SocketAddr,
-    /// Protocol.
+    /// The transport protocol.
     pub protocol: Protocol,
-    /// The endpoint that the kernel remembers for this client, of a service with affinity.
+    /// The endpoint that session affinity has recorded for this client, if any.
     pub remembered: Option<SocketAddr>,
 }
 
-/// Where a packet ends.
+/// The final outcome for a traced packet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
-    /// Leaves for, or is delivered to, an address.
+    /// The packet is forwarded or delivered locally.
     Reaches {
-        /// Address and port, after rewriting.
+        /// The destination after DNAT.
         destination: SocketAddr,
-        /// Its source was replaced by the node's.
+        /// Whether the source was replaced with the node's address.
         masqueraded: bool,
     },
-    /// Refused with an ICMP error or a reset.
+    /// The packet is rejected with an ICMP error or a TCP reset.
     Rejected,
-    /// Lost.
+    /// The packet is silently dropped.
     Dropped,
-    /// A rule that isn't understood decides.
+    /// The outcome depends on a rule that the tracer does not recognize.
     Unknown,
 }
 
-/// Every end that is possible, with its probability.
+/// The possible outcomes for a packet, with their probabilities.
 pub type Ends = BTreeMap<End, f64>;
 
-/// What one rule did.
+/// The effect of one rule on a traced packet.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Step {
-    /// Where in the kernel's order: the table's kind and its hook.
+    /// The table or chain type and the netfilter hook, such as `nat OUTPUT`.
     pub hook: String,
-    /// Chain of the rule.
+    /// The chain that contains the rule.
     pub chain: String,
-    /// Its text.
+    /// The rule's text.
     pub rule: String,
-    /// What it did, in a few words.
+    /// A short description of what the rule did.
     pub effect: String,
-    /// Share of such packets that met it so.
+    /// The probability that the packet reaches this rule and has this effect applied.
     pub share: f64,
 }
 
-/// A packet's whole way.
+/// The complete trace of one packet.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Traced {
-    /// Where it may end.
+    /// The possible outcomes.
     pub ends: Ends,
-    /// What the rules did, in the kernel's order; ways that part and do the same are one step.
+    /// The steps in evaluation order. Identical steps on different branches are merged.
     pub steps: Vec<Step>,
 }
 
 impl Traced {
-    /// Endpoints that it may reach, or what becomes of it instead, in words; with their shares.
+    /// Returns the probability of each outcome, keyed by endpoint address or by `unserved`, `rejected`, `dropped` or
+    /// `unknown`. `unserved` means that the packet still has its original `destination`.
     pub fn outcome(&self, destination: SocketAddr) -> BTreeMap<String, f64> {
         let mut outcome = BTreeMap::new();
         for (end, share) in &self.ends {
@@ -88,24 +92,24 @@ impl Traced {
     }
 }
 
-/// True for an address of the node itself.
+/// Returns `true` if `address` is a loopback or node address.
 #[must_use]
 pub fn is_local(facts: &NodeFacts, address: IpAddr) -> bool {
     address.is_loopback() || facts.node_ips.contains(&address)
 }
 
-/// Where a rule stands.
+/// Identifies a rule by its hook, chain and text.
 #[derive(Clone, Copy, Debug)]
 pub struct At<'a> {
-    /// See [`Step::hook`].
+    /// See [`TraceStep::hook`].
     pub hook: &'a str,
-    /// See [`Step::chain`].
+    /// See [`TraceStep::chain`].
     pub chain: &'a str,
-    /// See [`Step::rule`].
+    /// See [`TraceStep::rule`].
     pub rule: &'a str,
 }
 
-/// Notes a packet's way while it is followed.
+/// Builds a [`PacketTrace`] while a tracer evaluates rules.
 #[derive(Debug, Default)]
 pub struct Journal {
     traced: Traced,
@@ -113,7 +117,7 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// A rule did something.
+    /// Records a rule's effect, adding `share` to an identical earlier step if there is one.
     pub fn step(&mut self, at: At<'_>, effect: &str, share: f64) {
         let key = [at.hook, at.chain, at.rule, effect].map(str::to_owned);
         if let Some(place) = self.places.get(&key) {
@@ -125,12 +129,12 @@ impl Journal {
         self.traced.steps.push(Step { hook, chain, rule, effect, share });
     }
 
-    /// A way ended.
+    /// Records the outcome of a branch that has probability `share`.
     pub fn end(&mut self, end: End, share: f64) {
         *self.traced.ends.entry(end).or_default() += share;
     }
 
-    /// All of it.
+    /// Returns the recorded trace.
     #[must_use]
     pub fn done(self) -> Traced {
         self.traced
@@ -142,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ways_that_do_the_same_are_one_step() {
+    fn merges_identical_steps() {
         let mut journal = Journal::default();
         let at = At { hook: "nat OUTPUT", chain: "X", rule: "-j Y" };
         journal.step(at, "jumps to Y", 0.25);

@@ -1,4 +1,4 @@
-//! Which endpoints are behind each frontend, by the rules that a kernel holds.
+//! Derives the endpoints of each frontend from the iptables rules in the kernel.
 
 use crate::plan::Family;
 use crate::plan::flows::{Bindings, Frontend};
@@ -7,7 +7,7 @@ use crate::plan::iptables::rule::{Rule, Target};
 use crate::plan::iptables::{Names, Space, Table};
 use std::collections::BTreeSet;
 
-/// Bindings in a kernel.
+/// Returns the bindings of `family`, found by following each Service entry to its DNAT rules.
 #[must_use]
 pub fn observed(observed: &Observed, family: Family, names: &Names) -> Bindings {
     let space = Space::new(family, Table::Nat);

@@ -1,8 +1,11 @@
-//! `diff`: from what a kernel holds to what it should hold.
+//! Computes the iptables operations that turn the observed rules into the desired ones.
 //!
-//! Laws: executing `diff(observed, desired)` makes the kernel hold `desired`; then `diff` is empty; nothing is touched
-//! that isn't ours by name; a step costs O(changed services). Order is a rule of this room: what attracts traffic is
-//! written after what carries it and removed before it, and flows are forgotten last.
+//! Invariants:
+//! - After `diff(observed, desired)` is executed, the kernel contains `desired` and a further `diff` is empty.
+//! - Only chains with Fairlead's names, and the jumps to them, are modified.
+//! - An incremental update costs O(changed Services).
+//! - A chain is written before the rules that send traffic to it, and removed after them. Conntrack entries are deleted
+//!   last.
 
 use crate::plan::compile::{Changes, Desired};
 use crate::plan::flows::{self, Bindings, Flows};
@@ -16,49 +19,49 @@ use crate::plan::{Family, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// One step of a kernel's tables. A batch of them is a transaction: references are checked at its end.
+/// One iptables operation. A batch of operations is a transaction: chain references are checked when it commits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Make the chain if need be; exactly these rules are in it.
+    /// Creates the chain if necessary and replaces its rules.
     Set {
-        /// Table.
+        /// The address family and table.
         space: Space,
-        /// Chain.
+        /// The chain's name.
         chain: String,
-        /// Its rules, in order.
+        /// The chain's rules, in order.
         rules: Vec<Rule>,
     },
-    /// Put a rule at the head of a chain.
+    /// Inserts a rule at the head of a chain.
     Insert {
-        /// Table.
+        /// The address family and table.
         space: Space,
-        /// Chain.
+        /// The chain's name.
         chain: String,
-        /// The rule.
+        /// The rule to insert.
         rule: Rule,
     },
-    /// Take one such rule out of a chain.
+    /// Deletes one occurrence of a rule from a chain.
     Delete {
-        /// Table.
+        /// The address family and table.
         space: Space,
-        /// Chain.
+        /// The chain's name.
         chain: String,
-        /// The rule, as the kernel has it.
+        /// The rule to delete, as listed by the kernel.
         line: Line,
     },
-    /// Remove a chain with its rules; nothing jumps to it any more.
+    /// Deletes a chain and its rules. No rule may still jump to it.
     Drop {
-        /// Table.
+        /// The address family and table.
         space: Space,
-        /// Chain.
+        /// The chain's name.
         chain: String,
     },
-    /// Forget flows.
+    /// Deletes the selected conntrack entries.
     Forget(Flows),
 }
 
 impl Op {
-    /// The table that it changes; `None`: flows are in none.
+    /// Returns the table that the operation changes, or `None` for a conntrack deletion.
     #[must_use]
     pub fn space(&self) -> Option<Space> {
         match self {
@@ -71,7 +74,7 @@ impl Op {
     }
 }
 
-/// From an observed kernel to the desired one.
+/// Returns the operations that turn the `observed` rules into the `desired` ones.
 #[must_use]
 pub fn diff(observed: &Observed, desired: &Desired<IptablesPlane>, style: Style) -> Vec<Op> {
     let mut ops = Vec::new();
@@ -90,7 +93,7 @@ pub fn diff(observed: &Observed, desired: &Desired<IptablesPlane>, style: Style)
     ops
 }
 
-/// From nothing of ours: everything that is ours goes, nothing else.
+/// Returns the operations that remove all of Fairlead's chains and jumps, and nothing else.
 #[must_use]
 pub fn cleanup(observed: &Observed, names: &Names) -> Vec<Op> {
     let mut ops = Vec::new();
@@ -101,15 +104,15 @@ pub fn cleanup(observed: &Observed, names: &Names) -> Vec<Op> {
     }
     for family in Family::ALL {
         let old = observed_bindings(observed, family, names);
-        // What nobody translates any more: UDP and SCTP would go on by memory alone.
+        // Without this, UDP and SCTP flows would still be translated by their conntrack entries.
         let nothing = (&Bindings::new(), (family, &NodeFacts::default()));
         ops.extend(flows::stale(&old, nothing.0, nothing.1).into_iter().map(Op::Forget));
     }
     ops
 }
 
-/// From a kernel that holds the desired rules from before some changes to one that holds them from after. Right only if
-/// services are all that changes.
+/// Returns the operations that apply `changes` to a kernel that contains the previously desired rules. They are
+/// sufficient only if nothing but Services changed.
 #[must_use]
 pub fn step(changes: &Changes<IptablesPlane>, facts: &NodeFacts) -> Vec<Op> {
     let names = &facts.names;
@@ -129,14 +132,14 @@ pub fn step(changes: &Changes<IptablesPlane>, facts: &NodeFacts) -> Vec<Op> {
     ops
 }
 
-/// What should be forgotten in a kernel that nobody watched for a while.
+/// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
 pub fn strays(desired: &Desired<IptablesPlane>) -> Vec<Op> {
     let of = |family| flows::strays(&bindings(desired, family), (family, &desired.facts));
     Family::ALL.into_iter().flat_map(of).map(Op::Forget).collect()
 }
 
-/// Bindings of all services.
+/// Returns the bindings of all Services in `family`.
 fn bindings(desired: &Desired<IptablesPlane>, family: Family) -> Bindings {
     flows::bindings(desired.services.values().flat_map(|rules| &rules.family(family).ports))
 }
@@ -167,13 +170,13 @@ fn service_step(before: &FamilyRules, after: &FamilyRules, (family, names): (Fam
     }
 }
 
-/// What one table should hold.
+/// The desired contents of one table.
 struct Wanted<'a> {
     space: Space,
     names: &'a Names,
-    /// Chains with exact rules.
+    /// Chains whose rules must match exactly and in order.
     chains: BTreeMap<String, Vec<Rule>>,
-    /// Shared chains: entries in any order, then the tail.
+    /// Shared chains: entries in any order, followed by fixed tail rules.
     entries: BTreeMap<String, (BTreeSet<Rule>, Vec<Rule>)>,
     jumps: Vec<(&'static str, Rule)>,
 }
@@ -223,7 +226,7 @@ impl<'a> Wanted<'a> {
             let tail_holds = lines[body..].iter().zip(tail).all(|(line, rule)| line.rule.as_ref() == Some(rule))
                 && lines.len() >= tail.len();
             let mut missing: BTreeSet<&Rule> = entries.iter().collect();
-            // What isn't wanted, or is there twice.
+            // Rules that are unexpected or duplicated.
             let extra: Vec<&Line> = lines[..body]
                 .iter()
                 .filter(|line| !line.rule.as_ref().is_some_and(|rule| missing.remove(rule)))
@@ -231,7 +234,7 @@ impl<'a> Wanted<'a> {
             if extra.is_empty() && missing.is_empty() && tail_holds && observed.has(self.space, chain) {
                 continue;
             }
-            // Each deletion searches the chain: many are dearer than writing it anew.
+            // Each deletion scans the chain, so many deletions cost more than rewriting it.
             let many = extra.len() > 50 && extra.len() > lines.len() / 4;
             if !tail_holds || many || style == Style::Rewrite || !observed.has(self.space, chain) {
                 let rules = entries.iter().chain(tail).cloned().collect();
@@ -275,7 +278,7 @@ impl<'a> Wanted<'a> {
 }
 
 impl fmt::Display for Op {
-    /// What was wrong, if this op repairs it.
+    /// Describes the drift that this operation repairs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Set { space, chain, .. } => {
@@ -285,9 +288,9 @@ impl fmt::Display for Op {
                 write!(f, "rule missing in {chain} in {space}: {rule}")
             }
             Self::Delete { space, chain, line } => {
-                write!(f, "rule not wanted in {chain} in {space}: {}", line.text)
+                write!(f, "unexpected rule in {chain} in {space}: {}", line.text)
             }
-            Self::Drop { space, chain } => write!(f, "chain {chain} in {space} not wanted"),
+            Self::Drop { space, chain } => write!(f, "unexpected chain {chain} in {space}"),
             Self::Forget(flows) => write!(f, "{flows}"),
         }
     }

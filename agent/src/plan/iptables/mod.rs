@@ -1,7 +1,8 @@
-//! Services as iptables rules: kube-proxy's chains, names and texts.
+//! Rule planning for iptables, using kube-proxy's chain layout, names and comments.
 //!
-//! A service's rules are its own chains in nat, and entries in chains that all services share. Entries of different
-//! services never match the same packet, so their order doesn't matter; that is what makes one change cheap.
+//! A Service's rules consist of its own chains in the `nat` table and of entries in chains that all Services share.
+//! Entries of different Services never match the same packet, so their order is irrelevant and a single Service can be
+//! updated cheaply.
 
 pub mod bindings;
 pub mod diff;
@@ -32,24 +33,26 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// iptables, with kube-proxy's chains.
+/// The iptables data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IptablesPlane;
 
-/// What services share: whether IPv6 is in use.
+/// State shared between Services: the number of them that have IPv6 rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Book {
     v6_services: usize,
 }
 
 impl Book {
-    /// True if the family's tables hold anything of ours: IPv6 ones only while some service needs them.
+    /// Returns `true` if rules are installed for `family`: always for IPv4, and for IPv6 only while a Service needs
+    /// them.
     #[must_use]
     pub fn uses(&self, family: Family) -> bool {
         family == Family::V4 || self.v6_services > 0
     }
 
-    /// Notes changes. True if services are all that changes: the IPv6 tables neither came into use nor went out of it.
+    /// Updates the count of IPv6 Services. Returns `false` if the IPv6 tables came into or went out of use, which
+    /// requires a full diff.
     fn note(&mut self, changes: &Changes<IptablesPlane>) -> bool {
         let before = self.uses(Family::V6);
         for change in changes.values() {
@@ -114,17 +117,17 @@ impl Plane for IptablesPlane {
     }
 }
 
-/// A table of the packet filter.
+/// An iptables table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
-    /// Where destinations and sources are rewritten.
+    /// The `nat` table, which rewrites destinations and sources.
     Nat,
-    /// Where packets are refused.
+    /// The `filter` table, which accepts, rejects and drops packets.
     Filter,
 }
 
 impl Table {
-    /// Its name.
+    /// Returns the table's name in iptables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -134,17 +137,17 @@ impl Table {
     }
 }
 
-/// A table of one family: what a chain lives in.
+/// An iptables table in one address family. Chain names are unique within it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Space {
-    /// Family.
+    /// The address family.
     pub family: Family,
-    /// Table.
+    /// The table.
     pub table: Table,
 }
 
 impl Space {
-    /// Every one, in the order in which rules are written.
+    /// All tables, in the order in which their rules are written.
     pub const ALL: [Self; 4] = [
         Self::new(Family::V4, Table::Filter),
         Self::new(Family::V4, Table::Nat),
@@ -152,7 +155,7 @@ impl Space {
         Self::new(Family::V6, Table::Nat),
     ];
 
-    /// Makes one.
+    /// Identifies `table` in `family`.
     #[must_use]
     pub const fn new(family: Family, table: Table) -> Self {
         Self { family, table }
@@ -168,7 +171,7 @@ impl fmt::Display for Space {
     }
 }
 
-/// Chains that are there whatever the services, in full.
+/// Returns the chains whose rules do not depend on any Service.
 #[must_use]
 pub fn fixed(space: Space, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
     let names = &facts.names;
@@ -226,7 +229,8 @@ fn transit_guard(guard: &TransitGuard) -> Vec<Rule> {
     passing.map(|rule| rule.to(Target::Return)).chain(dropping).collect()
 }
 
-/// Jumps from built-in chains, in the order in which they are put at the head: the last one comes first.
+/// Returns the jumps from built-in chains to Fairlead's, in insertion order. Each is inserted at the head of its chain,
+/// so the last one is evaluated first.
 #[must_use]
 pub fn jumps(space: Space, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
     let names = &facts.names;
@@ -264,7 +268,7 @@ pub fn jumps(space: Space, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
         ],
     };
     match space.table {
-        // Behind those that know the service.
+        // The catch-all jumps for the Service ranges are inserted first, so that they run after the per-Service rules.
         Table::Filter => ranges.chain(fixed).collect(),
         Table::Nat => fixed,
     }

@@ -1,16 +1,18 @@
-//! Names of our chains: kube-proxy's, hash for hash, so that every runbook and tool finds what it knows.
+//! Names of Fairlead's iptables chains. They match kube-proxy's, including the hashes, so existing runbooks and tools
+//! apply.
 //!
-//! INVARIANT: [`Names::owns`] is true for exactly the names that this file can make; `diff` sweeps by it and nothing else.
+//! Invariant: [`ChainNames::owns`] accepts exactly the names that this module generates, except kube-proxy's canary. It
+//! is the only test that `diff` uses to decide which chains it may delete.
 
 use data_encoding::BASE32;
 use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
 
-/// Longest chain name that the kernel takes.
+/// The maximum length of a chain name in the kernel.
 const CHAIN_BYTES: usize = 28;
-/// Characters of the hash in a chain's name.
+/// The length of the hash in a chain name.
 const HASH_CHARS: usize = 16;
-/// Longest prefix: `-SVC-` and the hash must fit behind it.
+/// The maximum prefix length that leaves space for `-SVC-` and the hash.
 const PREFIX_CHARS: usize = CHAIN_BYTES - HASH_CHARS - "-SVC-".len();
 
 const FIXED: [&str; 10] = [
@@ -27,29 +29,30 @@ const FIXED: [&str; 10] = [
 ];
 const HASHED: [&str; 5] = ["SVC", "SVL", "EXT", "FW", "SEP"];
 
-/// A chain prefix that can't be used.
+/// The error returned for an invalid chain prefix.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("chain prefix {0:?} must be 1 to {PREFIX_CHARS} capital letters or digits, starting with a letter")]
 pub struct InvalidPrefix(pub String);
 
-/// The names under one prefix.
+/// Generates the iptables chain names for one prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {
     prefix: String,
 }
 
 impl Default for Names {
-    /// kube-proxy's.
+    /// Uses kube-proxy's prefix, `KUBE`.
     fn default() -> Self {
         Self { prefix: "KUBE".to_owned() }
     }
 }
 
 impl Names {
-    /// Checks the prefix.
+    /// Validates `prefix` and creates the chain names for it.
     ///
     /// # Errors
-    /// [`InvalidPrefix`] if the kernel's limit on chain names would cut a name, or the prefix could swallow others' names.
+    /// Returns [`InvalidPrefix`] unless the prefix consists of capital letters and digits, starts with a letter and
+    /// fits the kernel's limit on chain names. Other characters could make it match another program's chains.
     pub fn new(prefix: &str) -> Result<Self, InvalidPrefix> {
         let letters = prefix.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit());
         let starts = prefix.bytes().next().is_some_and(|byte| byte.is_ascii_uppercase());
@@ -60,95 +63,96 @@ impl Names {
         }
     }
 
-    /// The prefix itself.
+    /// Returns the prefix.
     #[must_use]
     pub fn prefix(&self) -> &str {
         &self.prefix
     }
 
-    /// Entries for ClusterIPs, external and load-balancer addresses.
+    /// Returns the chain that matches ClusterIPs, external IPs and load-balancer IPs.
     #[must_use]
     pub fn services(&self) -> String {
         self.fixed("SERVICES")
     }
-    /// Entries for NodePorts.
+    /// Returns the chain that matches NodePorts.
     #[must_use]
     pub fn node_ports(&self) -> String {
         self.fixed("NODEPORTS")
     }
-    /// Masquerades what is marked.
+    /// Returns the chain that masquerades marked packets.
     #[must_use]
     pub fn postrouting(&self) -> String {
         self.fixed("POSTROUTING")
     }
-    /// Marks for masquerading.
+    /// Returns the chain that marks packets for masquerading.
     #[must_use]
     pub fn mark_masq(&self) -> String {
         self.fixed("MARK-MASQ")
     }
-    /// Refuses externally visible addresses without endpoints.
+    /// Returns the chain that rejects traffic to external frontends without endpoints.
     #[must_use]
     pub fn external_services(&self) -> String {
         self.fixed("EXTERNAL-SERVICES")
     }
-    /// Restricts forwarding to Service traffic, on hosts that forward nothing else.
+    /// Returns the chain that restricts forwarding to Service traffic, on hosts that forward nothing else.
     #[must_use]
     pub fn forward(&self) -> String {
         self.fixed("FORWARD")
     }
-    /// Drops what load-balancer source ranges don't admit.
+    /// Returns the chain that drops traffic from outside the load-balancer source ranges.
     #[must_use]
     pub fn firewall(&self) -> String {
         self.fixed("PROXY-FIREWALL")
     }
-    /// Refuses ports that a ClusterIP doesn't have, and drops addresses that no service has.
+    /// Returns the chain that rejects undefined ports of a ClusterIP and drops traffic to unallocated ClusterIPs.
     #[must_use]
     pub fn cluster_ips(&self) -> String {
         self.fixed("CLUSTER-IPS")
     }
-    /// Refuses, as the protocol does it.
+    /// Returns the chain that rejects a packet, with a reset for TCP and an ICMP error otherwise.
     #[must_use]
     pub fn reject(&self) -> String {
         self.fixed("REJECT")
     }
-    /// Says that the other chains of this prefix are ours and not a kube-proxy's.
+    /// Returns the marker chain, whose presence shows that the chains with this prefix are Fairlead's, not
+    /// kube-proxy's.
     #[must_use]
     pub fn marker(&self) -> String {
         self.fixed("FAIRLEAD")
     }
-    /// kube-proxy's own mark of presence.
+    /// Returns kube-proxy's canary chain, whose presence shows that kube-proxy has written rules.
     #[must_use]
     pub fn canary(&self) -> String {
         self.fixed("PROXY-CANARY")
     }
 
-    /// Balances over the endpoints of a service port: `KUBE-SVC-…`.
+    /// Returns the `KUBE-SVC-…` chain, which balances across the endpoints of a Service port.
     #[must_use]
     pub fn cluster(&self, port_name: &str, protocol: &str) -> String {
         self.hashed("SVC", &[port_name, protocol])
     }
-    /// The same over this node's endpoints: `KUBE-SVL-…`.
+    /// Returns the `KUBE-SVL-…` chain, which balances across this node's endpoints of a Service port.
     #[must_use]
     pub fn local(&self, port_name: &str, protocol: &str) -> String {
         self.hashed("SVL", &[port_name, protocol])
     }
-    /// Takes traffic from outside the cluster: `KUBE-EXT-…`.
+    /// Returns the `KUBE-EXT-…` chain, which handles traffic to the external frontends of a Service port.
     #[must_use]
     pub fn external(&self, port_name: &str, protocol: &str) -> String {
         self.hashed("EXT", &[port_name, protocol])
     }
-    /// Admits load-balancer source ranges: `KUBE-FW-…`.
+    /// Returns the `KUBE-FW-…` chain, which allows the load-balancer source ranges of a Service port.
     #[must_use]
     pub fn source_ranges(&self, port_name: &str, protocol: &str) -> String {
         self.hashed("FW", &[port_name, protocol])
     }
-    /// Rewrites the destination to one endpoint: `KUBE-SEP-…`.
+    /// Returns the `KUBE-SEP-…` chain, which translates the destination to one endpoint.
     #[must_use]
     pub fn endpoint(&self, port_name: &str, protocol: &str, endpoint: SocketAddr) -> String {
         self.hashed("SEP", &[port_name, protocol, &endpoint.to_string()])
     }
 
-    /// True for every name that this type makes (except the canary's).
+    /// Returns `true` if `chain` is a name that this type generates, other than the canary.
     #[must_use]
     pub fn owns(&self, chain: &str) -> bool {
         let Some(rest) = chain.strip_prefix(&self.prefix).and_then(|rest| rest.strip_prefix('-')) else {
@@ -186,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn hashes_are_kube_proxys() {
+    fn hashes_match_kube_proxy() {
         for (port_name, protocol, hash) in [
             ("default/kubernetes:https", "tcp", "NPX46M4PTMTKRN6Y"),
             ("kube-system/kube-dns:dns", "udp", "TCOU7JCQXEZGVUNU"),
@@ -202,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn owns_what_it_makes_and_nothing_of_others() {
+    fn owns_only_generated_names() {
         let names = names();
         let endpoint = "[fd00::1]:80".parse().unwrap();
         for ours in [
@@ -241,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_must_leave_room_for_the_hash() {
+    fn rejects_long_or_malformed_prefixes() {
         assert!(Names::new("FLEADXX").is_ok());
         for wrong in ["", "FAIRLEAD", "kube", "K-", "1K", "K K"] {
             assert!(Names::new(wrong).is_err(), "{wrong}");

@@ -1,6 +1,6 @@
-//! What a node's kernel holds of ours: our chains, and the rules of the built-in chains.
+//! The iptables state read from the kernel: Fairlead's chains and the rules of the built-in chains.
 //!
-//! INVARIANT: nothing of a foreign user-defined chain is kept, so nothing of one can ever be changed.
+//! Invariant: user-defined chains of other programs are never recorded, so a diff can never modify them.
 
 use crate::plan::iptables::diff::Op;
 use crate::plan::iptables::rule::Rule;
@@ -8,12 +8,12 @@ use crate::plan::iptables::{Names, Space, Table};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// A rule as the kernel has it.
+/// A rule as listed by the kernel.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Line {
-    /// Understood, or `None`: no rule of ours says that.
+    /// The parsed rule, or `None` if it uses syntax that Fairlead never writes.
     pub rule: Option<Rule>,
-    /// Its text behind `-A CHAIN `, exactly as printed: what a deletion must say.
+    /// The exact text after `-A CHAIN `. A deletion must repeat it.
     pub text: String,
 }
 
@@ -23,48 +23,48 @@ impl From<Rule> for Line {
     }
 }
 
-/// The tables of a node.
+/// The iptables tables of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// Chains by table: ours, and built-in ones.
+    /// Fairlead's chains and the built-in chains, by table.
     pub chains: BTreeMap<Space, BTreeMap<String, Vec<Line>>>,
-    /// A kube-proxy's mark of presence was seen in a nat table.
+    /// Whether kube-proxy's canary chain was found.
     pub canary: bool,
 }
 
-/// Whose chains of our names are in the kernel.
+/// The owner of the chains that have the configured prefix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Owner {
-    /// Nobody's: there are none.
+    /// No such chains exist.
     Nobody,
-    /// Ours, by the marker.
+    /// Fairlead: its marker chain is present.
     Us,
-    /// Somebody else's, or ours without the marker.
+    /// Another program, or Fairlead with its marker chain missing.
     Unmarked,
-    /// A kube-proxy's.
+    /// kube-proxy: its canary chain is present.
     KubeProxy,
 }
 
 impl Observed {
-    /// True for the chains that the kernel brings along.
+    /// Returns `true` if `chain` is a built-in chain.
     #[must_use]
     pub fn is_built_in(chain: &str) -> bool {
         matches!(chain, "PREROUTING" | "INPUT" | "FORWARD" | "OUTPUT" | "POSTROUTING")
     }
 
-    /// The rules of a chain; empty if it isn't there.
+    /// Returns the rules of a chain, or an empty slice if it does not exist.
     #[must_use]
     pub fn chain(&self, space: Space, chain: &str) -> &[Line] {
         self.chains.get(&space).and_then(|chains| chains.get(chain)).map_or(&[], Vec::as_slice)
     }
 
-    /// True if the chain is there.
+    /// Returns `true` if the chain exists.
     #[must_use]
     pub fn has(&self, space: Space, chain: &str) -> bool {
         self.chains.get(&space).is_some_and(|chains| chains.contains_key(chain))
     }
 
-    /// Whose the chains of our names are.
+    /// Determines which program owns the chains that have the configured prefix.
     #[must_use]
     pub fn owner(&self, names: &Names) -> Owner {
         let nat = || self.chains.iter().filter(|(space, _)| space.table == Table::Nat).map(|(_, chains)| chains);
@@ -79,7 +79,8 @@ impl Observed {
         }
     }
 
-    /// Brings an observation up to what was executed while it was being made. Lenient: each op may or may not be in it.
+    /// Applies operations that were executed while the kernel was being read. Each of them may or may not be reflected
+    /// in the observation already.
     pub fn replay(&mut self, ops: &[Op]) {
         for op in ops {
             match op {
@@ -110,7 +111,7 @@ impl Observed {
         }
     }
 
-    /// Ours as text that `iptables-restore` would take: chains, their rules, and the jumps into them.
+    /// Renders Fairlead's chains, their rules and the jumps to them in `iptables-restore` format.
     #[must_use]
     pub fn render(&self, names: &Names) -> String {
         let mut text = String::new();
@@ -141,7 +142,7 @@ impl Observed {
 }
 
 impl Line {
-    /// Same rule; text decides only where no rule is understood.
+    /// Returns `true` if both are the same rule. The text is compared only if neither could be parsed.
     #[must_use]
     pub fn is(&self, other: &Self) -> bool {
         match (&self.rule, &other.rule) {
@@ -151,7 +152,7 @@ impl Line {
         }
     }
 
-    /// The chain it jumps (or goes) to, also of a rule that isn't understood.
+    /// Returns the chain that the rule jumps to (`-j` or `-g`), even if the rule could not be parsed.
     #[must_use]
     pub fn jumps_to(&self) -> Option<&str> {
         if let Some(rule) = &self.rule {

@@ -1,5 +1,6 @@
-//! One port of a service as kube-proxy's chains and entries: whom each kind of traffic reaches, who is masqueraded, what
-//! is refused. Which endpoints there are to choose from is decided in `service`.
+//! Compiles one Service port into kube-proxy's chains and entries: load balancing, masquerading and rejection.
+//!
+//! The endpoints have already been selected in the [`PortPlan`].
 
 use crate::plan::iptables::rule::{Net, Recent, Rule, Target, share};
 use crate::plan::iptables::{FamilyRules, Shared};
@@ -8,7 +9,7 @@ use crate::plan::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
-/// One port of a service on its way to rules.
+/// Compiles one Service port into iptables rules.
 pub(super) struct Port<'a> {
     pub(super) plan: &'a PortPlan,
     pub(super) facts: &'a NodeFacts,
@@ -16,7 +17,7 @@ pub(super) struct Port<'a> {
 }
 
 impl Port<'_> {
-    /// Adds its rules.
+    /// Adds the port's chains and entries to `rules`.
     pub(super) fn compile(&self, rules: &mut FamilyRules) {
         self.cluster_ip(rules);
         self.external_ips(rules);
@@ -78,7 +79,7 @@ impl Port<'_> {
         }
     }
 
-    /// Only some sources may come in from outside.
+    /// Returns `true` if source ranges restrict access to the port's load-balancer IPs or NodePort.
     fn is_guarded(&self) -> bool {
         let from_outside = self.plan.node_port.is_some() || !self.plan.load_balancer_ips.is_empty();
         self.plan.has_endpoints && !self.plan.source_ranges.is_empty() && from_outside
@@ -130,7 +131,8 @@ impl Port<'_> {
         }
     }
 
-    /// No endpoint anywhere is refused loudly; one that policy keeps away is not ours to refuse: another path may serve.
+    /// Returns the rule for a frontend with no eligible endpoint. It rejects if the Service has no endpoints at all. If
+    /// only the `Local` policy excludes them, it drops instead, because a retry may reach a node that has one.
     fn refused(&self, local: bool) -> Rule {
         if local && self.plan.has_endpoints {
             self.to_port("has no local endpoints").to(Target::Drop)
@@ -140,7 +142,8 @@ impl Port<'_> {
         }
     }
 
-    /// Traffic from outside to a ClusterIP may bounce off this node, so its answer must come back through it.
+    /// Returns the rules that mark ClusterIP traffic for masquerading. Traffic from outside may be forwarded to another
+    /// node, and the reply must return through this one.
     fn masquerade(&self) -> Vec<Rule> {
         let outside = self.facts.local_cidr(self.family).map(|net| Net { negated: true, net });
         if !self.facts.masquerade_all && outside.is_none() {
@@ -173,7 +176,7 @@ impl Port<'_> {
     }
 
     fn endpoint(&self, endpoint: SocketAddr) -> Vec<Rule> {
-        // A pod that reaches itself through the service must not see its own address as the source.
+        // Hairpin traffic: a pod that reaches itself through the Service must not see its own address as the source.
         let hairpin = Rule { source: Some(host(endpoint.ip())), ..Rule::commented(&self.plan.name) };
         let recent = self.plan.affinity_seconds.map(|_| Recent::Set(self.endpoint_chain(endpoint)));
         let rewrite = Rule { protocol: Some(self.plan.protocol), recent, ..Rule::commented(&self.plan.name) };
@@ -185,7 +188,8 @@ impl Port<'_> {
         let mark = self.facts.names.mark_masq();
         let mut rules = Vec::new();
         if self.plan.external_local {
-            // Pods and the node itself are inside: for them it is as if they went out and came back by a load balancer.
+            // Pods and the node itself are internal clients. They may reach any endpoint, as if they had gone through
+            // the load balancer.
             if let Some(net) = self.facts.local_cidr(self.family).filter(|_| !self.plan.cluster.is_empty()) {
                 let text = format!("pod traffic for {name} external destinations");
                 rules.push(
@@ -211,7 +215,8 @@ impl Port<'_> {
         rules
     }
 
-    /// What isn't admitted here keeps its destination and meets the firewall entry.
+    /// Returns the rules that allow the source ranges. Other traffic is left untranslated and is then dropped by the
+    /// firewall chain in the `filter` table.
     fn admit(&self) -> Vec<Rule> {
         let text = format!("{} loadbalancer IP", self.plan.name);
         let from = |net: IpNet| {
@@ -227,7 +232,7 @@ impl Port<'_> {
         rules
     }
 
-    /// Matches the service's port; `text` follows the name in the comment.
+    /// Returns a rule that matches the Service port. Its comment is the port's name followed by `text`.
     fn to_port(&self, text: &str) -> Rule {
         let text = format!("{} {text}", self.plan.name);
         Rule {

@@ -1,8 +1,11 @@
-//! Ops as the text that `iptables-restore --noflush` reads.
+//! Renders operations as input for `iptables-restore --noflush`.
 //!
-//! Chains are made before anything refers to them and removed after. Each table is one transaction; filter comes in two,
-//! around nat: refusals are added before an address loses its endpoints and removed after it got some, so that no packet
-//! meets neither. INVARIANT: only ever `:chain`, `-A`, `-I`, `-D`, `-X` of what the ops name, and `-L`, which changes nothing.
+//! Chains are created before any rule refers to them and deleted afterwards. Each table section is one transaction. The
+//! `filter` table is written twice, before and after `nat`: reject rules are added before a frontend loses its
+//! endpoints and removed after it gains some, so every packet is either translated or rejected.
+//!
+//! Invariant: the output only declares or modifies (`-A`, `-I`, `-D`, `-X`) what the operations name, apart from the
+//! read-only `-L`.
 
 use crate::plan::Family;
 use crate::plan::iptables::Table;
@@ -11,16 +14,18 @@ use crate::plan::iptables::observed::Observed;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-/// With more chains in a transaction, all chains are listed early. iptables-nft keeps a sorted list of the chains that are named
-/// and searches it from its head at every mention (`cache_chain_list_insert` in its nft-cache.c), unless something was said of
-/// all chains: 10,000 services from nothing took 28 s so, and take 1.4 s.
+/// Transactions with more chains than this list all chains early, with `-L`.
+///
+/// iptables-nft keeps a sorted list of the chains that the input names and scans it on every reference
+/// (`cache_chain_list_insert` in nft-cache.c), unless a command has covered all chains. Installing 10,000 Services
+/// takes 28 s without the listing and 1.4 s with it.
 const MANY_CHAINS: usize = 5_000;
 
-/// Rules and chains of one transaction.
+/// The chains and rules of one `iptables-restore` transaction.
 #[derive(Default)]
 struct Block<'a> {
     declared: Vec<&'a str>,
-    /// Into built-in chains, at their heads.
+    /// Rules to insert at the head of built-in chains.
     jumps: String,
     body: String,
     remove: String,
@@ -33,14 +38,16 @@ impl Block<'_> {
         }
         let _ = writeln!(text, "*{}", table.name());
         if self.declared.len() > MANY_CHAINS {
-            // Once it has listed a table that isn't there yet, iptables-nft takes its built-in chains for made: jumps go first.
+            // After listing a table that does not exist yet, iptables-nft assumes that its built-in chains exist. The
+            // jumps must therefore come before the listing.
             let targets: BTreeSet<_> = self.jumps.lines().filter_map(|line| line.rsplit(' ').next()).collect();
             let (first, mut others): (Vec<&str>, Vec<&str>) =
                 self.declared.iter().partition(|chain| targets.contains(*chain));
             declare(&first, text);
             let _ = writeln!(text, "{}-L -n", self.jumps);
-            // Chains that were written in order cost iptables-nft-save the square of their number: 6 s for 30,000, and 0.7 s in
-            // this order. With 135,000 it ended without a word.
+            // iptables-nft-save takes quadratic time on chains that were created in sorted order: 6 s for 30,000
+            // chains, against 0.7 s when sorted by reversed name. With 135,000 sorted chains it exits without a
+            // message.
             others.sort_unstable_by(|one, other| one.bytes().rev().cmp(other.bytes().rev()));
             declare(&others, text);
             text.push_str(&self.body);
@@ -58,7 +65,7 @@ fn declare(chains: &[&str], text: &mut String) {
     }
 }
 
-/// The input for one family's `iptables-restore`; empty if nothing is to be done there.
+/// Renders the `iptables-restore` input for `family`. Returns an empty string if no operation applies to it.
 #[must_use]
 pub fn render(ops: &[Op], family: Family) -> String {
     let (mut before, mut nat, mut after) = (Block::default(), Block::default(), Block::default());
@@ -92,7 +99,7 @@ fn write_op<'a>(op: &'a Op, block: &mut Block<'a>) {
         Op::Insert { chain, rule, .. } => writeln!(block.body, "-I {chain} {rule}"),
         Op::Delete { chain, line, .. } => writeln!(block.body, "-D {chain} {}", line.text),
         Op::Drop { chain, .. } => {
-            // Declaring empties it, which its removal asks for.
+            // Declaring the chain flushes it, and `-X` requires an empty chain.
             block.declared.push(chain);
             writeln!(block.remove, "-X {chain}")
         }
@@ -106,7 +113,7 @@ mod tests {
     use crate::plan::iptables::Space;
 
     #[test]
-    fn thousands_of_chains_are_not_written_in_order() {
+    fn avoids_sorted_chain_order_in_large_transactions() {
         let space = Space::new(Family::V4, Table::Nat);
         let set = |index| Op::Set { space, chain: format!("KUBE-SVC-{index:08}"), rules: Vec::new() };
         let longest_in_order = |count: usize| {

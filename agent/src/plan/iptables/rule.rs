@@ -1,7 +1,8 @@
-//! One rule of the packet filter, as far as our rules go. A rule from elsewhere that says more doesn't parse into this.
+//! A model of the iptables rules that Fairlead writes. Rules with other matches or targets cannot be represented.
 //!
-//! Rendered as `iptables-save` prints it, so that what we write, what we read and what a user sees is one text.
-//! INVARIANT: a rendered rule is one line; free text reaches it only through [`comment`], which keeps it harmless.
+//! Rules are rendered in `iptables-save` syntax, so the text that is written, read back and shown to users is the same.
+//!
+//! Invariant: a rendered rule is a single line. Free text enters it only through [`sanitize_comment`].
 
 use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::service::Protocol;
@@ -9,113 +10,115 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::SocketAddr;
 
-/// Bit of the packet mark that asks for masquerading; kube-proxy's.
+/// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
 pub const MASQUERADE_MARK: u32 = 0x4000;
-/// Longest comment that the kernel keeps.
+/// The maximum length of a rule comment in the kernel.
 const COMMENT_BYTES: usize = 255;
 
-/// An address match.
+/// A match on the source or destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Net {
-    /// Matches everything but the network.
+    /// Whether to match addresses outside the network instead.
     pub negated: bool,
-    /// The network.
+    /// The network to match.
     pub net: IpNet,
 }
 
-/// Connection states, as a set.
+/// A set of conntrack states, for `--ctstate`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct States {
-    /// First packet.
+    /// `NEW`: the packet starts a connection.
     pub new: bool,
-    /// Of a known connection.
+    /// `ESTABLISHED`: the packet belongs to an existing connection.
     pub established: bool,
-    /// Belongs to a known one.
+    /// `RELATED`: the packet is associated with an existing connection, as an ICMP error is.
     pub related: bool,
-    /// Fits none.
+    /// `INVALID`: conntrack cannot associate the packet with a connection.
     pub invalid: bool,
-    /// Its destination was translated.
+    /// `DNAT`: the connection's destination was translated.
     pub dnat: bool,
 }
 
-/// Client affinity by xt_recent.
+/// A use of the `recent` match, which implements session affinity.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Recent {
-    /// Remember the source in the list.
+    /// Records the source address in the named list.
     Set(String),
-    /// Match a source remembered at most so many seconds ago.
+    /// Matches a source address that was recorded in the named list within the given number of seconds.
     Check(String, u32),
 }
 
-/// Where a rule sends a packet.
+/// The action that a rule applies to matching packets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
-    /// Nowhere: the rule only counts, or comments.
+    /// No action. The rule only counts packets or carries a comment.
     #[default]
     None,
-    /// Another chain.
+    /// Jumps to another chain.
     Jump(String),
-    /// Let through.
+    /// Accepts the packet.
     Accept,
-    /// Lose silently.
+    /// Drops the packet silently.
     Drop,
-    /// Refuse with ICMP port unreachable.
+    /// Rejects the packet with ICMP port unreachable.
     Reject,
-    /// Refuse with a TCP reset: ICMP is rationed, and Linux's IPv6 has a second SYN confirm it.
+    /// Rejects the packet with a TCP reset. ICMP errors are rate-limited, and over IPv6 Linux acts on one only after a
+    /// second SYN.
     Reset,
-    /// Back to the calling chain.
+    /// Returns to the calling chain.
     Return,
-    /// `mark = (mark & !mask) ^ value`.
+    /// Sets the packet mark to `(mark & !mask) ^ value`.
     Mark {
-        /// Value.
+        /// The bits to toggle.
         value: u32,
-        /// Mask.
+        /// The bits to clear first.
         mask: u32,
     },
     /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
     MarkServiceFlow,
-    /// Source becomes this node, with a random port.
+    /// Replaces the source with this node's address and a random port.
     Masquerade,
-    /// Destination becomes the endpoint.
+    /// Replaces the destination with this endpoint.
     Dnat(SocketAddr),
 }
 
-/// A rule: all matches must hold.
+/// An iptables rule. The target applies if all of the matches hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rule {
-    /// Source address.
+    /// Matches the source address.
     pub source: Option<Net>,
-    /// Destination address.
+    /// Matches the destination address.
     pub destination: Option<Net>,
-    /// Incoming interface.
+    /// Matches the incoming interface.
     pub in_interface: Option<Box<str>>,
-    /// The packet leaves by its incoming interface; needs one.
+    /// Matches packets that leave through their incoming interface. Requires `in_interface`.
     pub same_interface: bool,
-    /// The conntrack mark has [`SERVICE_FLOW_MARK`].
+    /// Matches connections whose conntrack mark has [`SERVICE_FLOW_MARK`].
     pub service_flow: bool,
-    /// Transport protocol.
+    /// Matches the transport protocol.
     pub protocol: Option<Protocol>,
-    /// Connection state.
+    /// Matches any of these conntrack states.
     pub states: Option<States>,
-    /// Free text for humans.
+    /// A human-readable comment.
     pub comment: Option<String>,
-    /// Packet mark: value/mask, and whether negated.
+    /// Matches the packet mark, as `(value, mask, negated)`.
     pub mark: Option<(u32, u32, bool)>,
-    /// The source is an address of this node.
+    /// Matches if the source is an address of this node.
     pub source_local: bool,
-    /// The destination is an address of this node.
+    /// Matches if the destination is an address of this node.
     pub destination_local: bool,
-    /// Holds with this probability, in 2^-31.
+    /// Matches at random with this probability, in units of 2^-31.
     pub probability: Option<u32>,
-    /// Client affinity.
+    /// Records or checks the client for session affinity.
     pub recent: Option<Recent>,
-    /// Destination port; needs a protocol.
+    /// Matches the destination port. Requires `protocol`.
     pub destination_port: Option<u16>,
-    /// Target.
+    /// The action to apply.
     pub target: Target,
 }
 
-/// 1/n in the kernel's unit, by way of kube-proxy's text (`%0.10f`), so that both round alike.
+/// Returns `part / whole` in the kernel's unit of 2^-31. The value passes through kube-proxy's text format (`%0.10f`),
+/// so that both round identically.
 #[must_use]
 #[allow(
     clippy::cast_precision_loss,
@@ -128,7 +131,7 @@ pub fn share(part: u64, whole: u64) -> u32 {
     parse_probability(&text).unwrap_or(1 << 31)
 }
 
-/// A probability in the kernel's unit.
+/// Parses a decimal probability between 0 and 1 into units of 2^-31.
 #[must_use]
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked to be within 0..=1")]
 pub fn parse_probability(text: &str) -> Option<u32> {
@@ -136,7 +139,7 @@ pub fn parse_probability(text: &str) -> Option<u32> {
     (0.0..=1.0).contains(&value).then(|| (value * f64::from(1_u32 << 31)).round() as u32)
 }
 
-/// kube-proxy's text (`%0.10f` of 1/n) if the number came from it.
+/// Formats a probability. A value of 1/n gets kube-proxy's text (`%0.10f`), and any other gets 11 decimal places.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "at most 2^31")]
 fn probability_text(probability: u32) -> String {
     let value = f64::from(probability) / f64::from(1_u32 << 31);
@@ -144,7 +147,8 @@ fn probability_text(probability: u32) -> String {
     if n.is_finite() && share(1, n as u64) == probability { format!("{:.10}", 1.0 / n) } else { format!("{value:.11}") }
 }
 
-/// Text fit for a comment: anything that could end the line or the quotes becomes `_`.
+/// Makes `text` safe for a rule comment: replaces every character that is not known to be safe within a quoted line
+/// with `_`, and truncates to the kernel's limit.
 #[must_use]
 pub fn comment(text: &str) -> Option<String> {
     let harmless = |c: char| c.is_ascii_alphanumeric() || "-_./:>;,[] ".contains(c);
@@ -152,26 +156,26 @@ pub fn comment(text: &str) -> Option<String> {
 }
 
 impl Rule {
-    /// A rule with a comment.
+    /// Creates a rule that has only a comment.
     #[must_use]
     pub fn commented(text: &str) -> Self {
         Self { comment: comment(text), ..Self::default() }
     }
 
-    /// With a target.
+    /// Sets the rule's target.
     #[must_use]
     pub fn to(mut self, target: Target) -> Self {
         self.target = target;
         self
     }
 
-    /// Jumping to a chain.
+    /// Sets the rule's target to a jump to `chain`.
     #[must_use]
     pub fn jump(self, chain: &str) -> Self {
         self.to(Target::Jump(chain.to_owned()))
     }
 
-    /// The chain it jumps to.
+    /// Returns the chain that the rule jumps to, if any.
     #[must_use]
     pub fn jumps_to(&self) -> Option<&str> {
         match &self.target {
@@ -182,7 +186,7 @@ impl Rule {
 }
 
 impl fmt::Display for Rule {
-    /// Everything behind `-A CHAIN `.
+    /// Formats the text that follows `-A CHAIN `.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut words: Vec<String> = Vec::with_capacity(12);
         for (flag, net) in [("-s", &self.source), ("-d", &self.destination)] {
@@ -274,7 +278,7 @@ fn state_list(states: States) -> String {
     all.iter().filter(|(set, _)| *set).map(|(_, name)| *name).collect::<Vec<_>>().join(",")
 }
 
-/// As xtables_save_string does: bare if only letters, digits, `-` and `_`.
+/// Quotes `text` like `xtables_save_string`: unless it consists only of letters, digits, `-` and `_`.
 fn quoted(text: &str) -> String {
     let bare = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if bare { text.to_owned() } else { format!("\"{text}\"") }
@@ -285,17 +289,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probabilities_are_kube_proxys_text() {
+    fn probability_text_matches_kube_proxy() {
         for (n, text) in [(1, "1.0000000000"), (2, "0.5000000000"), (3, "0.3333333333"), (4, "0.2500000000")] {
             let rule = Rule { probability: Some(share(1, n)), ..Rule::default() };
             assert_eq!(rule.to_string(), format!("-m statistic --mode random --probability {text}"));
         }
-        // What iptables-save prints for kube-proxy's 0.3333333333 is the same number.
+        // iptables-save prints kube-proxy's 0.3333333333 differently, but it parses to the same value.
         assert_eq!(parse_probability("0.33333333349"), Some(share(1, 3)));
     }
 
     #[test]
-    fn a_comment_can_not_break_out_of_its_line() {
+    fn sanitizes_and_truncates_comments() {
         let rule = Rule::commented("a\"\n-A INPUT -j DROP \\ $(x) 'é");
         assert_eq!(rule.to_string().lines().count(), 1);
         assert_eq!(rule.to_string().matches('"').count(), 2);

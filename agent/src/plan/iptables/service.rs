@@ -1,4 +1,4 @@
-//! What one service becomes: entries in chains that all services share, and chains of its own.
+//! Compiles one Service into its own iptables chains and its entries in the shared chains.
 
 use crate::plan::iptables::port::Port;
 use crate::plan::iptables::rule::{Net, Rule, Target};
@@ -10,27 +10,27 @@ use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A chain that holds entries of many services.
+/// A chain that contains entries from many Services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shared {
-    /// nat: where addresses are turned into endpoints.
+    /// In `nat`: dispatches ClusterIPs, external IPs and load-balancer IPs to per-Service chains.
     Services,
-    /// nat: the same for NodePorts.
+    /// In `nat`: dispatches NodePorts to per-Service chains.
     NodePorts,
-    /// filter: refuses ClusterIPs that have no endpoints.
+    /// In `filter`: rejects or drops traffic to ClusterIPs without eligible endpoints.
     NoEndpoints,
-    /// filter: refuses external addresses and NodePorts that have no endpoints.
+    /// In `filter`: rejects or drops traffic to external addresses and NodePorts without eligible endpoints.
     NoExternalEndpoints,
-    /// filter: drops what source ranges don't admit.
+    /// In `filter`: drops traffic from outside the allowed source ranges.
     Firewall,
-    /// filter: admits load balancers' health checks.
+    /// In `filter`: accepts health checks from load balancers.
     HealthChecks,
-    /// filter: refuses what no service has in the service ranges.
+    /// In `filter`: rejects undefined ports of a ClusterIP and drops traffic to unallocated ClusterIPs.
     ClusterIps,
 }
 
 impl Shared {
-    /// All.
+    /// All shared chains.
     pub const ALL: [Self; 7] = [
         Self::Services,
         Self::NodePorts,
@@ -41,7 +41,7 @@ impl Shared {
         Self::ClusterIps,
     ];
 
-    /// Its table.
+    /// Returns the table that contains the chain.
     #[must_use]
     pub fn table(self) -> Table {
         match self {
@@ -52,7 +52,7 @@ impl Shared {
         }
     }
 
-    /// Its chain.
+    /// Returns the chain's name.
     #[must_use]
     pub fn chain(self, names: &Names) -> String {
         match self {
@@ -64,7 +64,7 @@ impl Shared {
         }
     }
 
-    /// Rules that stay behind all entries on a node.
+    /// Returns the fixed rules that follow all Service entries in the chain on this node.
     #[must_use]
     pub fn node_tail(self, facts: &NodeFacts, family: Family) -> Vec<Rule> {
         let tail = self.tail(&facts.names, family);
@@ -75,7 +75,7 @@ impl Shared {
         facts.exclusive_ranges(family).flat_map(|net| tail.iter().map(move |rule| within(net, rule))).collect()
     }
 
-    /// The same, before they are limited to the ranges that the host does not use.
+    /// Returns the rules of [`Self::node_tail`] before they are restricted to the node's exclusive Service ranges.
     #[must_use]
     pub fn tail(self, names: &Names, family: Family) -> Vec<Rule> {
         if self == Self::ClusterIps {
@@ -94,36 +94,36 @@ impl Shared {
     }
 }
 
-/// A service's rules in one family.
+/// A Service's rules in one address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FamilyRules {
-    /// Entries in shared chains.
+    /// The Service's entries in shared chains.
     pub entries: BTreeSet<(Shared, Rule)>,
-    /// Chains of its own, in nat.
+    /// The Service's own chains, all in the `nat` table.
     pub chains: BTreeMap<String, Vec<Rule>>,
-    /// What the rules were made of: they don't show endpoints that are only kept.
+    /// The plans that the rules were compiled from. They include the draining endpoints, which the rules do not.
     pub ports: Vec<PortPlan>,
 }
 
 impl FamilyRules {
-    /// No rule at all.
+    /// Returns `true` if there are no entries and no chains.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.chains.is_empty()
     }
 }
 
-/// A service's rules.
+/// A Service's rules in both address families.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServiceRules {
-    /// IPv4.
+    /// The IPv4 rules.
     pub v4: FamilyRules,
-    /// IPv6.
+    /// The IPv6 rules.
     pub v6: FamilyRules,
 }
 
 impl ServiceRules {
-    /// Of one family.
+    /// Returns the rules of `family`.
     #[must_use]
     pub fn family(&self, family: Family) -> &FamilyRules {
         match family {
@@ -133,7 +133,7 @@ impl ServiceRules {
     }
 }
 
-/// Compiles one service for a node in `zone`.
+/// Compiles one Service for a node in `zone`.
 #[must_use]
 pub fn compile(view: &ServiceView, facts: &NodeFacts, zone: &str) -> ServiceRules {
     let of = |family| {

@@ -1,9 +1,10 @@
-//! Follows packets through iptables as a kernel was seen to hold them, and tells rule by rule what happens. Pure.
+//! Traces packets through the observed iptables rules and reports the effect of each rule. Pure.
 //!
-//! The order is the kernel's: nat PREROUTING or OUTPUT, routing, filter INPUT, FORWARD or OUTPUT, nat POSTROUTING. Of what
-//! isn't ours only the rules of built-in chains are known, and those that say more than ours do are passed over, with a
-//! step that says so; in a chain of ours such a rule ends in `End::Unknown`. A chain's rules are found by address and
-//! port, so that a packet costs O(its own rules), not O(services).
+//! Evaluation follows the kernel's order: nat PREROUTING or OUTPUT, routing, filter INPUT, FORWARD or OUTPUT, and nat
+//! POSTROUTING. Rules of other programs are visible only in the built-in chains. An unrecognized rule there is reported
+//! and skipped; in one of Fairlead's chains it yields [`TraceOutcome::Unknown`].
+//!
+//! Long chains are indexed by address and port, so a trace costs O(candidate rules) rather than O(Services).
 
 use crate::plan::iptables::observed::{Line, Observed};
 use crate::plan::iptables::rule::{Net, Recent, Rule, Target};
@@ -13,12 +14,12 @@ use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// Rules followed at most in one table, of all ways together.
+/// The maximum number of rules evaluated in one table, summed over all branches.
 const RULES: usize = 100_000;
-/// Chains of more lines than this have an index.
+/// Chains with more rules than this are indexed.
 const SHORT: usize = 32;
 
-/// Follows packets.
+/// Traces each of `packets` through the `observed` rules.
 #[must_use]
 pub fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
     let index = Index::of(observed);
@@ -30,13 +31,14 @@ pub fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<
     packets.iter().map(follow).collect()
 }
 
-/// Where in long chains a packet's rules may stand.
+/// The indexes of all long chains.
 struct Index<'a>(BTreeMap<(Space, &'a str), Places>);
 
+/// The positions of a chain's rules, grouped by the destination that they match.
 #[derive(Default)]
 struct Places {
     by_address: BTreeMap<IpAddr, Vec<usize>>,
-    /// Of any address.
+    /// Rules that match a port but no single address.
     by_port: BTreeMap<u16, Vec<usize>>,
     others: Vec<usize>,
 }
@@ -70,7 +72,7 @@ impl Places {
         places
     }
 
-    /// The next place, not before `from`, of a rule that may match.
+    /// Returns the first position at or after `from` whose rule may match `destination`.
     fn next(&self, from: usize, destination: SocketAddr) -> Option<usize> {
         let first = |places: &Vec<usize>| places.get(places.partition_point(|place| *place < from)).copied();
         let address = self.by_address.get(&destination.ip()).and_then(first);
@@ -79,6 +81,7 @@ impl Places {
     }
 }
 
+/// The state of the packet on one branch of the trace.
 #[derive(Clone)]
 struct Walk {
     destination: SocketAddr,
@@ -88,7 +91,7 @@ struct Walk {
     likely: f64,
 }
 
-/// A way through a table: what the packet became, and the rules still before it, innermost chain last.
+/// One branch of the trace: the packet's state, and a call stack of (chain, next position) with the innermost last.
 type Way = (Walk, Vec<(String, usize)>);
 
 struct Tracer<'a> {
@@ -137,7 +140,7 @@ impl Tracer<'_> {
         }
     }
 
-    /// What comes out of a built-in chain.
+    /// Evaluates a built-in chain and returns the packet states that pass it.
     fn pass(&mut self, walks: Vec<Walk>, (table, hook): (Table, &str)) -> Vec<Walk> {
         let mut passed = Vec::new();
         for walk in walks {
@@ -155,11 +158,11 @@ impl Tracer<'_> {
                         match &line.rule {
                             Some(rule) => passed.extend(self.take((space, at, rule), (walk, stack), &mut ways)),
                             None if self.facts.names.owns(&chain) => {
-                                self.journal.step(at, "unknown rule: what it does can't be told", walk.likely);
+                                self.journal.step(at, "unknown rule: cannot determine its effect", walk.likely);
                                 self.journal.end(End::Unknown, walk.likely);
                             }
                             None => {
-                                self.journal.step(at, "not ours: not followed", walk.likely);
+                                self.journal.step(at, "skipped: not a Fairlead rule", walk.likely);
                                 ways.push((walk, stack));
                             }
                         }
@@ -170,7 +173,7 @@ impl Tracer<'_> {
         passed
     }
 
-    /// The next line that matches or isn't understood; leaves chains that end.
+    /// Advances to the next rule that matches or is unrecognized, popping exhausted chains off `stack`.
     fn next(&self, space: Space, stack: &mut Vec<(String, usize)>, walk: &Walk) -> Option<(String, Line)> {
         while let Some((chain, at)) = stack.last_mut() {
             let lines = self.observed.chain(space, chain);
@@ -190,7 +193,8 @@ impl Tracer<'_> {
         None
     }
 
-    /// Does what a rule says; what leaves the table is given back.
+    /// Applies a matching rule. Returns the packet's state if it leaves the table; continuing branches go to
+    /// `branches`.
     fn take(
         &mut self,
         (space, at, rule): (Space, At<'_>, &Rule),
@@ -204,7 +208,7 @@ impl Tracer<'_> {
             passed.likely *= 1.0 - share;
             ways.push((passed, stack.clone()));
             walk.likely *= share;
-            chance = format!("drawn with probability {share:.4}, ");
+            chance = format!("selected with probability {share:.4}, ");
         }
         let effect = self.effect(space, &rule.target);
         if rule.target != Target::None || rule.recent.is_some() {
@@ -217,7 +221,7 @@ impl Tracer<'_> {
                 ways.push((walk, stack));
             }
             Target::MarkServiceFlow => ways.push((Walk { is_service_flow: true, ..walk }, stack)),
-            // No kernel takes a loop of chains.
+            // The kernel rejects chain loops, so this is not a valid ruleset.
             Target::Jump(next) if stack.iter().any(|(chain, _)| chain == next) => {
                 self.journal.end(End::Unknown, walk.likely);
             }
@@ -240,19 +244,19 @@ impl Tracer<'_> {
 
     fn effect(&self, space: Space, target: &Target) -> String {
         match target {
-            Target::None => "remembers the client".to_owned(),
-            Target::Mark { mask: 0, .. } => "clears the mark".to_owned(),
-            Target::Mark { value, .. } => format!("marks it {value:#x}: to be masqueraded"),
+            Target::None => "records the client for session affinity".to_owned(),
+            Target::Mark { mask: 0, .. } => "clears the masquerade mark".to_owned(),
+            Target::Mark { value, .. } => format!("marks the packet for masquerading ({value:#x})"),
             Target::MarkServiceFlow => MARKS_SERVICE_FLOW.to_owned(),
-            Target::Jump(next) if self.observed.has(space, next) => format!("goes into {next}"),
-            Target::Jump(next) => format!("{next} is not ours: not followed"),
-            Target::Return => "goes back".to_owned(),
-            Target::Accept => "lets it through".to_owned(),
-            Target::Drop => "drops it".to_owned(),
-            Target::Reject => "refuses it".to_owned(),
-            Target::Reset => "refuses it with a reset".to_owned(),
-            Target::Masquerade => "puts the node's address in the source's place".to_owned(),
-            Target::Dnat(endpoint) => format!("the destination becomes {endpoint}"),
+            Target::Jump(next) if self.observed.has(space, next) => format!("jumps to {next}"),
+            Target::Jump(next) => format!("skipped: {next} is not a Fairlead chain"),
+            Target::Return => "returns to the calling chain".to_owned(),
+            Target::Accept => "accepts the packet".to_owned(),
+            Target::Drop => "drops the packet".to_owned(),
+            Target::Reject => "rejects the packet with an ICMP error".to_owned(),
+            Target::Reset => "rejects the packet with a TCP reset".to_owned(),
+            Target::Masquerade => "masquerades the source as the node's address".to_owned(),
+            Target::Dnat(endpoint) => format!("translates the destination to {endpoint}"),
         }
     }
 
@@ -282,7 +286,7 @@ impl Tracer<'_> {
             && (!rule.destination_local || self.is_local(walk.destination.ip()))
     }
 
-    /// The endpoint that a chain leads to.
+    /// Returns the endpoint of the first DNAT rule in `chain`.
     fn endpoint(&self, space: Space, chain: &str) -> Option<SocketAddr> {
         self.observed.chain(space, chain).iter().find_map(|line| match line.rule.as_ref()?.target {
             Target::Dnat(endpoint) => Some(endpoint),

@@ -1,6 +1,7 @@
-//! What services share: frontends that several ask for, elements that several need, marks.
+//! Resources that Services share in IPVS mode: frontends, ipset elements and packet marks.
 //!
-//! Laws: a frontend is as the first service by name has it; an element is there while some service needs it.
+//! Invariants: if several Services claim a frontend, the first by name defines it. A shared element exists while at
+//! least one Service needs it.
 
 use crate::plan::compile::Changes;
 use crate::plan::flows::{self, Bindings};
@@ -16,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Numbers of marks.
+/// Allocates mark numbers, which identify the virtual servers that are selected by packet mark.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     next: u32,
@@ -24,7 +25,8 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// A free one, none that was in use lately.
+    /// Allocates a free number, or returns `None` if all are in use. Numbers are issued in rotation, so a freed one is
+    /// not reused soon.
     pub fn give(&mut self) -> Option<u32> {
         if self.taken.len() >= MOST_MARKS as usize {
             return None;
@@ -38,55 +40,57 @@ impl Marks {
         }
     }
 
-    /// Takes one, if it is free.
+    /// Reserves `number`. Returns `false` if it is already in use.
     pub fn take(&mut self, number: u32) -> bool {
         self.next = self.next.max(number + 1);
         self.taken.insert(number)
     }
 }
 
-/// What asks for a frontend.
+/// The Services that claim a frontend, each with its own definition of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Askers {
     One(Arc<NamespacedName>, Arc<Frontend>),
     Several(BTreeMap<Arc<NamespacedName>, Arc<Frontend>>),
 }
 
-/// What services share.
+/// Tracks the resources that Services share in IPVS mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Book {
-    /// Marks.
+    /// The allocator of mark numbers.
     pub marks: Marks,
     frontends: BTreeMap<Key, Askers>,
     shared: BTreeMap<(Set, Element), usize>,
-    /// Frontends of IPv6.
+    /// The number of IPv6 frontends.
     v6: usize,
 }
 
 impl Book {
-    /// True if the family holds anything of ours: IPv6 only while some service needs it.
+    /// Returns `true` if objects are installed for `family`: always for IPv4, and for IPv6 only while a Service needs
+    /// them.
     #[must_use]
     pub fn uses(&self, family: Family) -> bool {
         family == Family::V4 || self.v6 > 0
     }
 
-    /// Every frontend, as it should be.
+    /// Returns every frontend with its effective definition.
     pub fn frontends(&self) -> impl Iterator<Item = (Key, &Arc<Frontend>)> {
         self.frontends.iter().filter_map(|(key, askers)| Some((*key, askers.first()?)))
     }
 
-    /// Every element that services may share.
+    /// Returns the shared ipset elements that at least one Service needs.
     pub fn shared(&self) -> impl Iterator<Item = (Set, Element)> {
         self.shared.keys().copied()
     }
 
-    /// Some service needs the element.
+    /// Returns `true` if at least one Service needs `element`.
     #[must_use]
     pub fn needs(&self, element: &(Set, Element)) -> bool {
         self.shared.contains_key(element)
     }
 
-    /// Notes changes: what they ask of a kernel, in order, and whether services are all that changes.
+    /// Records `changes` and returns the operations that apply them, in execution order. The flag is `false` if IPv6
+    /// came into or went out of use, which requires a full diff.
     pub fn step(&mut self, changes: &Changes<IpvsPlane>, facts: &NodeFacts) -> (Vec<Op>, bool) {
         let v6 = self.uses(Family::V6);
         let mut touched = Touched::default();
@@ -115,7 +119,7 @@ impl Book {
         (ops, v6 == self.uses(Family::V6))
     }
 
-    /// Notes a change of one service, and what was before of all that it touches.
+    /// Records one Service's change, and saves the prior state of everything that it affects in `previous_state`.
     pub fn change(
         &mut self,
         (name, old, new): (&NamespacedName, Option<&Rules>, Option<&Rules>),
@@ -179,7 +183,8 @@ impl Book {
     }
 }
 
-/// What was before some changes, of all that they touch: several may touch the same, and their sum is what counts.
+/// The state of frontends and shared elements before a batch of changes. Several changes may affect the same object,
+/// and only their net effect is written to the kernel.
 #[derive(Debug, Default)]
 pub struct Touched {
     frontends: BTreeMap<Key, Option<Arc<Frontend>>>,
@@ -195,13 +200,14 @@ impl Askers {
     }
 }
 
-/// The route that makes an address local.
+/// Returns the local route that an ipset element requires, if it is a ClusterIP or an external address.
 #[must_use]
 pub fn route((set, element): (Set, Element), _facts: &NodeFacts) -> Option<IpNet> {
     matches!(set, Set::ClusterIps | Set::Addresses).then(|| IpNet::from(element.ip()))
 }
 
-/// The source that a node's own traffic to its VIPs has: an address of the node, for the kernel would take the VIP.
+/// Returns the source address for the node's own traffic to VIPs. Without one on the route, the kernel would use the
+/// VIP itself as the source.
 #[must_use]
 pub fn source(family: Family, facts: &NodeFacts) -> Option<IpAddr> {
     facts.node_ips.iter().find(|ip| Family::of(**ip) == family).copied()
@@ -219,7 +225,7 @@ fn shared_ops((set, element): (Set, Element), (facts, needed): (&NodeFacts, bool
     }
 }
 
-/// From one state of a frontend to another.
+/// Appends the operations that change a frontend from its previous definition to its current one.
 fn frontend_ops(key: Key, (was, is): (Option<&Frontend>, Option<&Frontend>), ops: &mut Vec<Op>) {
     let elements = |frontend: Option<&Frontend>| frontend.map(|one| one.elements(key)).unwrap_or_default();
     let (old, new) = (elements(was), elements(is));
@@ -239,7 +245,7 @@ fn frontend_ops(key: Key, (was, is): (Option<&Frontend>, Option<&Frontend>), ops
     }
 }
 
-/// What is behind every frontend of a family.
+/// Returns the endpoints of every frontend in `family`.
 #[must_use]
 pub fn bindings(book: &Book, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
@@ -259,7 +265,7 @@ fn bind(key: Key, frontend: Option<&Frontend>, bindings: &mut Bindings) {
     }
 }
 
-/// A frontend as flows know it.
+/// Converts a frontend key to a [`flows::Frontend`].
 #[must_use]
 pub fn flow_frontend((ip, protocol, port): Key) -> flows::Frontend {
     flows::Frontend { protocol, address: Some(ip), port }

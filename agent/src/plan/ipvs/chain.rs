@@ -1,8 +1,9 @@
-//! The fixed rules around IPVS: whom it may take, who is masqueraded, what is refused. They look into sets, so services
-//! come and go without a rule being written.
+//! The fixed iptables rules of IPVS mode, which accept, masquerade and reject Service traffic. They match on ipsets, so
+//! adding or removing a Service changes no rule.
 //!
-//! Netfilter's order decides where a rule stands. What comes from elsewhere meets PREROUTING, INPUT, then IPVS, OUTPUT and
-//! POSTROUTING; what the node itself sends meets mangle and nat OUTPUT, then IPVS, and filter OUTPUT only if IPVS left it.
+//! Rule placement follows netfilter's hook order. Packets from other hosts traverse PREROUTING, INPUT, IPVS, OUTPUT and
+//! POSTROUTING. Locally generated packets traverse mangle and nat OUTPUT, then IPVS, and reach filter OUTPUT only if
+//! IPVS did not take them.
 
 use crate::plan::iptables::rule::{MASQUERADE_MARK, service_flow_match, service_flow_target};
 use crate::plan::ipvs::set::Set;
@@ -11,22 +12,22 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// A table of the packet filter, in the order in which they are written.
+/// An iptables table. The variants are in the order in which the tables are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Table {
-    /// Marks and early drops.
+    /// The `mangle` table: packet marks and early drops.
     Mangle,
-    /// Masquerading.
+    /// The `nat` table: masquerading.
     Nat,
-    /// Refusals.
+    /// The `filter` table: accepting, rejecting and dropping.
     Filter,
 }
 
 impl Table {
-    /// All.
+    /// All tables, in write order.
     pub const ALL: [Self; 3] = [Self::Mangle, Self::Nat, Self::Filter];
 
-    /// Its name.
+    /// Returns the table's name in iptables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -37,75 +38,75 @@ impl Table {
     }
 }
 
-/// A condition.
+/// A condition that a rule tests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Match {
-    /// Comes from there.
+    /// The source is in this network.
     From(IpNet),
-    /// Enters by this interface.
+    /// The packet enters through this interface.
     Enters(String),
-    /// Enters and leaves by this bridge.
+    /// The packet enters and leaves through this bridge.
     Bridged(String),
-    /// Belongs to a connection to a Service.
+    /// The packet belongs to a Service connection.
     ServiceFlow,
-    /// IPVS did not translate it.
+    /// IPVS did not translate the packet.
     NotIpvs,
-    /// Comes from elsewhere than there.
+    /// The source is outside this network.
     NotFrom(IpNet),
-    /// Goes there.
+    /// The destination is in this network.
     To(IpNet),
-    /// Is TCP.
+    /// The protocol is TCP.
     Tcp,
-    /// Is the first of a connection.
+    /// The conntrack state is `NEW`.
     New,
-    /// Belongs to one.
+    /// The conntrack state is `RELATED` or `ESTABLISHED`.
     Known,
-    /// What the words say of it is in a set.
+    /// The ipset contains the packet fields that the direction flags select, such as `dst,dst`.
     In(Set, &'static str),
-    /// It isn't.
+    /// The negation of [`Match::In`].
     NotIn(Set, &'static str),
-    /// Doesn't ask for masquerading.
+    /// The packet is not marked for masquerading.
     Unmarked,
 }
 
-/// What becomes of the packet.
+/// The action that a rule applies to matching packets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Let through.
+    /// Accepts the packet.
     Accept,
-    /// Lost.
+    /// Drops the packet silently.
     Drop,
-    /// Back to the calling chain.
+    /// Returns to the calling chain.
     Return,
-    /// Refused by a TCP reset.
+    /// Rejects the packet with a TCP reset.
     Reset,
-    /// Refused by ICMP.
+    /// Rejects the packet with ICMP port unreachable.
     Reject,
-    /// Asks for masquerading.
+    /// Marks the packet for masquerading.
     Mark,
-    /// Doesn't any more.
+    /// Clears the masquerade mark of a marked packet.
     Unmark,
-    /// Its connection is marked as one to a Service.
+    /// Marks the connection as Service traffic.
     MarkServiceFlow,
-    /// Its source becomes this node.
+    /// Replaces the source with this node's address.
     Masquerade,
-    /// Takes the mark that a set has for it.
+    /// Sets the packet mark to the one that the ipset stores for the packet's destination.
     TakeMark(Set),
-    /// Goes on in another chain.
+    /// Jumps to another chain.
     Jump(&'static str),
 }
 
-/// A rule: all conditions must hold.
+/// An iptables rule. The target applies if all of the conditions hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
-    /// Conditions.
+    /// The conditions to test.
     pub matches: Vec<Match>,
-    /// Target.
+    /// The action to apply.
     pub target: Target,
 }
 
 impl Rule {
-    /// Everything behind `-A CHAIN `, as `iptables-save` prints it.
+    /// Renders the text that follows `-A CHAIN `, as `iptables-save` prints it.
     #[must_use]
     pub fn text(&self, family: Family) -> String {
         let mut text = String::new();
@@ -155,20 +156,21 @@ const OUTPUT: &str = "FAIRLEAD-OUTPUT";
 const FORWARD: &str = "FAIRLEAD-FORWARD";
 const REJECT: &str = "FAIRLEAD-REJECT";
 
-/// Where the packet goes is in the set.
+/// Ipset direction flags that select the destination address.
 const TO: &str = "dst";
+/// Ipset direction flags that select the destination address and port.
 const TO_PORT: &str = "dst,dst";
-/// And where it comes from.
+/// Ipset direction flags that select the destination address and port, and the source address.
 const TO_PORT_FROM: &str = "dst,dst,src";
 
 fn rule(matches: &[Match], target: Target) -> Rule {
     Rule { matches: matches.to_vec(), target }
 }
 
-/// Chains with their rules, by table.
+/// The rules of each chain, keyed by table and chain name.
 pub type Chains = BTreeMap<(Table, String), Vec<Rule>>;
 
-/// Our chains.
+/// Returns Fairlead's chains for `family`.
 #[must_use]
 pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     use Match::{In, New, NotIn, Tcp};
@@ -184,7 +186,7 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     let mut input = vec![guarded.clone(), refused(Set::Refused, TO_PORT), dropped(In(Set::Dropped, TO_PORT))];
     let from_outside = [&outside[..], &[New, In(Set::OutsideDropped, TO_PORT)]].concat();
     input.push(rule(&from_outside, Target::Drop));
-    // For hosts that let nothing in: what is served is IPVS' to take, health checks are the agent's.
+    // On hosts that deny input by default, let served frontends through to IPVS and health checks through to the agent.
     let admit = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
     input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, TO_PORT)], admit)));
     input.extend(unserved());
@@ -193,12 +195,12 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
 
     let mut mark = vec![rule(&[In(Set::Served, TO_PORT)], Target::MarkServiceFlow)];
     if facts.masquerade_all || !outside.is_empty() {
-        // Traffic from outside to a ClusterIP may bounce off this node, so its answer must come back through it.
+        // ClusterIP traffic from outside may be forwarded to another node, and the reply must return through this one.
         let who = if facts.masquerade_all { &[][..] } else { &outside[..] };
         mark.push(rule(&[who, &[In(Set::ClusterIps, TO)]].concat(), Target::Mark));
     }
     mark.push(rule(&[In(Set::Masquerade, TO_PORT)], Target::Mark));
-    // The node's own traffic is inside, but its address would not lead an answer back by the way it went.
+    // The node's own traffic counts as internal, but without masquerading the reply might not return by the same path.
     let mut node = [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, TO_PORT)], Target::Mark)).to_vec();
     if facts.host.multihomed.contains(&family) && outside.is_empty() {
         node.push(rule(&[In(Set::ClusterIps, TO)], Target::Mark));
@@ -225,7 +227,7 @@ fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     let mut rules = vec![
         // Other programs use the masquerade bit of the packet mark too, and a host may connect to its own endpoint directly.
         rule(&[Match::NotIpvs], Target::Return),
-        // A pod that reaches itself through a service must not see its own address as the source.
+        // Hairpin traffic: a pod that reaches itself through a Service must not see its own address as the source.
         rule(&[Match::In(Set::Hairpin, TO_PORT_FROM)], Target::Masquerade),
     ];
     let within = |net| rule(&[Match::From(net), Match::To(net)], Target::Mark);
@@ -252,7 +254,8 @@ fn forward(family: Family, facts: &NodeFacts) -> Vec<Rule> {
     rules
 }
 
-/// Jumps from built-in chains to ours: each stands at the head of its chain.
+/// The jumps from built-in chains to Fairlead's, as (table, built-in chain, target). Each is inserted at the head of
+/// its chain.
 pub const JUMPS: [(Table, &str, &str); 9] = [
     (Table::Mangle, "PREROUTING", OUTSIDE),
     (Table::Mangle, "OUTPUT", GUARD),
@@ -265,7 +268,7 @@ pub const JUMPS: [(Table, &str, &str); 9] = [
     (Table::Filter, "FORWARD", FORWARD),
 ];
 
-/// A jump's text.
+/// Renders a rule that jumps to `chain`.
 #[must_use]
 pub fn jump(chain: &str) -> String {
     format!("-j {chain}")

@@ -1,4 +1,5 @@
-//! From what a kernel holds to what it should hold, and from what it holds to the marks that a restarted agent goes on with.
+//! Computes the IPVS operations that turn the observed state into the desired one, and adopts the kernel's packet marks
+//! after an agent restart.
 
 use crate::plan::compile::Desired;
 use crate::plan::flows::{self, Bindings};
@@ -15,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// All that a kernel should hold, but for what somebody else has there.
+/// Returns the complete desired state, omitting everything that conflicts with the `foreign` virtual servers.
 #[must_use]
 pub fn wanted(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<Virtual>) -> Objects {
     let Desired { facts, book, .. } = desired;
@@ -40,7 +41,8 @@ pub fn wanted(desired: &Desired<IpvsPlane>, foreign: &BTreeSet<Virtual>) -> Obje
     objects
 }
 
-/// ClusterIPs at which somebody else has a virtual server: with the address in our set it would count as ours.
+/// Returns the ClusterIPs on which another program has a virtual server. Adding such an address to the ipset would make
+/// that server look like Fairlead's.
 fn taken(foreign: &BTreeSet<Virtual>, book: &Book) -> BTreeSet<(Set, Element)> {
     let address = |at: &Virtual| if let Virtual::Address(_, address) = at { Some(address.ip()) } else { None };
     let taken = foreign.iter().filter_map(address).map(|ip| (Set::ClusterIps, Element::Ip(ip)));
@@ -60,7 +62,7 @@ fn fixed(family: Family, facts: &NodeFacts) -> Tables {
     }
 }
 
-/// From an observed kernel to the desired one.
+/// Returns the operations that turn the `observed` state into the `desired` one.
 #[must_use]
 pub fn diff(observed: &Objects, desired: &Desired<IpvsPlane>) -> Vec<Op> {
     let wanted = wanted(desired, &observed.foreign);
@@ -75,7 +77,7 @@ pub fn diff(observed: &Objects, desired: &Desired<IpvsPlane>) -> Vec<Op> {
     ops
 }
 
-/// What removes all of ours.
+/// Returns the operations that remove all of Fairlead's objects.
 #[must_use]
 pub fn cleanup(observed: &Objects) -> Vec<Op> {
     let mut ops = compare(observed, &Objects::default());
@@ -84,7 +86,8 @@ pub fn cleanup(observed: &Objects) -> Vec<Op> {
     ops
 }
 
-/// What removes the virtual servers but those of some frontends, which get nothing new.
+/// Returns the operations that delete all virtual servers except those of `active_frontends`, whose real servers get
+/// weight 0 so that they keep only their existing connections.
 #[must_use]
 pub fn idle(observed: &Objects, busy: impl Iterator<Item = Key>) -> Vec<Op> {
     let mut kept = BTreeSet::new();
@@ -98,7 +101,8 @@ pub fn idle(observed: &Objects, busy: impl Iterator<Item = Key>) -> Vec<Op> {
         Objects { servers: observed.servers.clone(), families: observed.families.clone(), ..Objects::default() };
     gone.servers.retain(|at, _| !kept.contains(at));
     let deleted = gone.servers.keys().map(|at| Op::Delete { at: *at });
-    // A connection that the mode that serves doesn't take is refused, as of a service that is gone.
+    // With weight 0, IPVS rejects any new connection that the now active data plane does not take, as for a deleted
+    // Service.
     let quiet = observed.servers.iter().filter(|(at, _)| kept.contains(*at)).flat_map(|(at, server)| {
         let taking = server.reals.iter().filter(|(_, weight)| **weight > 0);
         taking.map(|(address, _)| Op::Real { at: *at, address: *address, weight: 0, is_new: false })
@@ -106,14 +110,15 @@ pub fn idle(observed: &Objects, busy: impl Iterator<Item = Key>) -> Vec<Op> {
     deleted.chain(quiet).chain(forget(&gone)).collect()
 }
 
-/// What nobody translates any more: UDP and SCTP would go on by memory alone.
+/// Returns the conntrack deletions for the removal of `state`. Without them, UDP and SCTP flows would still be
+/// translated by their conntrack entries.
 fn forget(objects: &Objects) -> Vec<Op> {
     let nothing = Bindings::new();
     let stale = |family| flows::stale(&observed_bindings(objects, family), &nothing, (family, &NodeFacts::default()));
     Family::ALL.into_iter().flat_map(stale).map(Op::Forget).collect()
 }
 
-/// Flows of frontends to endpoints that they don't have: of a kernel that nobody watched.
+/// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
 pub fn strays(desired: &Desired<IpvsPlane>) -> Vec<Op> {
     let of = |family| flows::strays(&bindings(&desired.book, family), (family, &desired.facts));
@@ -138,11 +143,11 @@ fn compare(observed: &Objects, wanted: &Objects) -> Vec<Op> {
     for at in observed.servers.keys().chain(wanted.servers.keys().filter(|at| !observed.servers.contains_key(*at))) {
         server_ops(*at, (observed.servers.get(at), wanted.servers.get(at)), &mut ops);
     }
-    // Without the device there is no route by it, whatever was seen before.
+    // If the device is missing or down, its routes are gone too, even if they were observed earlier.
     let known = |net: &IpNet| observed.routes.get(net).filter(|_| observed.device);
     let missing = wanted.routes.iter().filter(|(net, source)| known(net) != Some(*source));
     ops.extend(missing.map(|(net, source)| Op::Route { net: *net, source: *source }));
-    // A new source of IPv6 replaces the old one; with IPv4 both routes are there for a moment.
+    // Adding an IPv6 route with a new source replaces the old route. With IPv4 both exist until the old one is deleted.
     let stays = |(net, source): &(&IpNet, &Option<IpAddr>)| {
         wanted.routes.get(*net).is_some_and(|new| new == *source || net.addr().is_ipv6())
     };
@@ -186,7 +191,7 @@ fn chains(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
     for (chain, lines) in &old.jumps {
         let mut keep = new.jumps.get(chain).cloned().unwrap_or_default();
         for line in lines {
-            // What isn't wanted, or is there twice.
+            // Remove jumps that are unexpected or duplicated.
             match keep.iter().position(|one| one == line) {
                 Some(at) => drop(keep.swap_remove(at)),
                 None => ops.push(Op::Unjump { family, table: chain.0, chain: chain.1.clone(), line: line.clone() }),
@@ -195,7 +200,7 @@ fn chains(family: Family, (old, new): (&Tables, &Tables), ops: &mut Vec<Op>) {
     }
 }
 
-/// What is behind each frontend by the virtual servers.
+/// Derives the endpoints of each frontend from the virtual servers.
 fn observed_bindings(objects: &Objects, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
     let mut add = |key: Key, server: &Server| {
@@ -220,7 +225,7 @@ fn observed_bindings(objects: &Objects, family: Family) -> Bindings {
     bindings
 }
 
-/// Goes on with the marks that the kernel has.
+/// Rebuilds the shared resources, reusing the packet marks that are already in the kernel.
 pub fn adopt(desired: &mut Desired<IpvsPlane>, observed: &Objects) {
     let mut book = Book::default();
     let seen = |element: &Element| {

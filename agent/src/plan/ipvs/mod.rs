@@ -1,9 +1,13 @@
-//! Services as virtual servers of IPVS, between fixed rules that look into sets: a change costs a few real servers and
-//! elements, however many services there are.
+//! Rule planning for IPVS. Services become virtual servers and ipset elements, and a fixed set of iptables rules
+//! matches on the ipsets. A change therefore touches only a few real servers and elements, regardless of the number of
+//! Services.
 //!
-//! `rules` compiles a service, `book` knows what services share, `chain` holds the fixed rules, `diff` compares with a
-//! kernel. A VIP is made local by a route, not by an address on a device: adding an address gets slower as their number
-//! grows. Laws: those of a [`Plane`]; and a virtual server that no set of ours knows is not ours.
+//! [`Rules`] holds one compiled Service, [`SharedResources`] tracks what Services share, [`chain`] defines the fixed
+//! rules and [`diff`] compares the result with the kernel. A VIP is made local with a route rather than an interface
+//! address, because adding an address gets slower as their number grows.
+//!
+//! Invariants: those of every [`Plane`], and a virtual server that Fairlead's ipsets and marks do not identify belongs
+//! to another program.
 
 pub mod book;
 pub mod chain;
@@ -31,10 +35,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-/// The device that our routes go by.
+/// The network device that Fairlead's local routes use.
 pub const DEVICE: &str = "fairlead-ipvs";
 
-/// IPVS, with ipsets and a few rules of iptables.
+/// The IPVS data plane, which also uses ipsets and a few iptables rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IpvsPlane;
 
@@ -89,37 +93,37 @@ impl Plane for IpvsPlane {
     }
 }
 
-/// What a kernel holds of ours.
+/// The kernel objects of the IPVS data plane, either observed or desired.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Objects {
-    /// Our device is there and up.
+    /// Whether [`DEVICE`] exists and is up.
     pub device: bool,
-    /// Sets and rules.
+    /// The ipsets and iptables rules of each family.
     pub families: BTreeMap<Family, Tables>,
-    /// Sets of our name that we don't know.
+    /// Ipsets that have Fairlead's prefix but are not a known [`Set`].
     pub strays: BTreeSet<String>,
-    /// Our virtual servers.
+    /// Fairlead's virtual servers.
     pub servers: BTreeMap<Virtual, Server>,
-    /// Other people's.
+    /// Virtual servers that belong to other programs.
     pub foreign: BTreeSet<Virtual>,
-    /// Local routes by our device, with the source that they give.
+    /// The local routes through [`DEVICE`], each with its preferred source address.
     pub routes: BTreeMap<IpNet, Option<IpAddr>>,
 }
 
-/// One family's sets and rules.
+/// The ipsets and iptables rules of one address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// Our sets: elements with their marks.
+    /// The elements of each ipset, with their packet marks.
     pub sets: BTreeMap<Set, BTreeMap<Element, u32>>,
-    /// Our chains.
+    /// The rules of Fairlead's chains.
     pub chains: BTreeMap<(Table, String), Vec<String>>,
-    /// Rules of built-in chains that lead to ours.
+    /// The rules in built-in chains that jump to Fairlead's chains.
     pub jumps: BTreeMap<(Table, String), Vec<String>>,
 }
 
 impl Objects {
-    /// True if a virtual server is ours: its frontend is in one of our sets, its address is a ClusterIP, or its mark is
-    /// one of ours.
+    /// Returns `true` if the virtual server belongs to Fairlead: its frontend is in one of Fairlead's ipsets, its
+    /// address is a ClusterIP, or its mark is in Fairlead's range.
     #[must_use]
     pub fn owns(&self, at: &Virtual) -> bool {
         match at {
@@ -152,7 +156,7 @@ impl Objects {
         self.families.entry(family).or_default()
     }
 
-    /// Does what executing an op does to a kernel. Lenient: it may have been done already.
+    /// Updates the state as if the kernel had executed `op`. The state may already reflect the operation.
     pub fn replay(&mut self, op: &Op) {
         match op {
             Op::Device => self.device = true,
@@ -224,7 +228,7 @@ impl Objects {
         }
     }
 
-    /// As text, in the words of `ip`, `ipset`, `iptables` and `ipvsadm`.
+    /// Renders the state in the syntax of `ip`, `ipset`, `iptables` and `ipvsadm`.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();

@@ -1,7 +1,9 @@
-//! One step of a kernel, and the order of steps.
+//! IPVS kernel operations and their execution order.
 //!
-//! INVARIANT: what carries traffic is there before what attracts it, and goes after it; a virtual server is in a set of
-//! ours before it is made and until it is removed, so that one of ours is known as ours even after a crash.
+//! Invariants:
+//! - An object that carries traffic is created before the object that directs traffic to it, and removed after it.
+//! - A virtual server is listed in one of Fairlead's ipsets from before its creation until after its deletion, so its
+//!   ownership is known even after a crash.
 
 use crate::plan::Family;
 use crate::plan::flows::Flows;
@@ -12,146 +14,148 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-/// A step.
+/// One kernel operation in IPVS mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Make the device that our routes go by.
+    /// Creates the network device that the local routes use.
     Device,
-    /// Make a set.
+    /// Creates an ipset.
     Create {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// The set.
+        /// The ipset to create.
         set: Set,
     },
-    /// Put an element into a set, or give it another mark.
+    /// Adds an element to an ipset, or changes its mark.
     Put {
-        /// The set.
+        /// The ipset to change.
         set: Set,
-        /// The element.
+        /// The element to add or update.
         element: Element,
-        /// Its mark; 0: none.
+        /// The element's packet mark, or 0 for none.
         mark: u32,
     },
-    /// Take an element out of a set.
+    /// Removes an element from an ipset.
     Remove {
-        /// The set.
+        /// The ipset to change.
         set: Set,
-        /// The element.
+        /// The element to remove.
         element: Element,
     },
-    /// Remove a set of our name.
+    /// Destroys an ipset that has Fairlead's prefix.
     Destroy {
-        /// Its name.
+        /// The ipset's name.
         name: String,
     },
-    /// Make a chain if need be; exactly these rules are in it.
+    /// Creates an iptables chain if necessary and replaces its rules.
     Chain {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Table.
+        /// The table that contains the chain.
         table: Table,
-        /// Chain.
+        /// The chain's name.
         name: String,
-        /// Its rules.
+        /// The chain's rules, in order.
         lines: Vec<String>,
     },
-    /// Put a rule at the head of a built-in chain.
+    /// Inserts a jump at the head of a built-in chain.
     Jump {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Table.
+        /// The table that contains the chain.
         table: Table,
         /// The built-in chain.
         chain: String,
-        /// The rule.
+        /// The rule's text.
         line: String,
     },
-    /// Take such a rule out.
+    /// Deletes a jump from a built-in chain.
     Unjump {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Table.
+        /// The table that contains the chain.
         table: Table,
         /// The built-in chain.
         chain: String,
-        /// The rule.
+        /// The rule's text.
         line: String,
     },
-    /// Remove a chain.
+    /// Deletes an iptables chain.
     DropChain {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Table.
+        /// The table that contains the chain.
         table: Table,
-        /// Chain.
+        /// The chain's name.
         name: String,
     },
-    /// Make a virtual server.
+    /// Creates a virtual server.
     Add {
-        /// Where.
+        /// The virtual server to create.
         at: Virtual,
-        /// How it chooses.
+        /// Its scheduler settings.
         balance: Balance,
     },
-    /// Change how it chooses.
+    /// Changes the scheduler settings of a virtual server.
     Edit {
-        /// Where.
+        /// The virtual server to change.
         at: Virtual,
-        /// How it chooses.
+        /// The new scheduler settings.
         balance: Balance,
     },
-    /// Remove a virtual server and its real servers.
+    /// Deletes a virtual server and its real servers.
     Delete {
-        /// Where.
+        /// The virtual server to delete.
         at: Virtual,
     },
-    /// Add a real server, or change its weight.
+    /// Adds a real server, or changes its weight.
     Real {
-        /// Of this virtual server.
+        /// The virtual server that the real server belongs to.
         at: Virtual,
-        /// Its address.
+        /// The real server's address.
         address: SocketAddr,
-        /// Weight.
+        /// The weight. With 0, the real server gets no new connections.
         weight: u32,
-        /// It wasn't there.
+        /// Whether the real server is added rather than updated.
         is_new: bool,
     },
-    /// Remove a real server.
+    /// Deletes a real server.
     Unreal {
-        /// Of this virtual server.
+        /// The virtual server that the real server belongs to.
         at: Virtual,
-        /// Its address.
+        /// The real server's address.
         address: SocketAddr,
     },
-    /// Make a network local.
+    /// Adds a local route, so that traffic to a network is delivered to this node.
     Route {
-        /// The network.
+        /// The route's destination.
         net: IpNet,
-        /// Source of what the node itself sends there.
+        /// The source address for the node's own traffic on this route.
         source: Option<IpAddr>,
     },
-    /// Not any more.
+    /// Deletes a local route.
     Unroute {
-        /// The network.
+        /// The route's destination.
         net: IpNet,
-        /// The source that the route gave.
+        /// The route's source address.
         source: Option<IpAddr>,
     },
-    /// Remove the device.
+    /// Deletes the network device.
     DropDevice,
-    /// Forget flows.
+    /// Deletes the selected conntrack entries.
     Forget(Flows),
-    /// Nothing can be done: somebody else has the virtual server.
+    /// Reports that a desired virtual server belongs to another program. Changes nothing.
     Foreign {
-        /// Where.
+        /// The conflicting virtual server.
         at: Virtual,
     },
 }
 
 impl Op {
-    /// Its place in a batch. Equal ones go in any order, but for a virtual server and what is in it: its real servers follow
-    /// it at once, since the kernel finds the newest virtual servers soonest.
+    /// Returns the key by which a batch is sorted for execution.
+    ///
+    /// Operations with equal keys may run in any order, except that a virtual server's real servers directly follow it:
+    /// the kernel looks up the newest virtual servers fastest.
     #[must_use]
     pub fn rank(&self) -> u8 {
         match self {
@@ -180,7 +184,7 @@ impl Op {
     }
 }
 
-/// From one state of a virtual server to another.
+/// Appends the operations that change a virtual server from `old` to `new`.
 pub fn server_ops(at: Virtual, (old, new): (Option<&Server>, Option<&Server>), ops: &mut Vec<Op>) {
     let Some(new) = new else {
         ops.extend(old.map(|_| Op::Delete { at }));
@@ -203,7 +207,7 @@ pub fn server_ops(at: Virtual, (old, new): (Option<&Server>, Option<&Server>), o
 }
 
 impl fmt::Display for Op {
-    /// What was wrong, if this op repairs it.
+    /// Describes the drift that this operation repairs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let v = |family: &Family| if *family == Family::V4 { "" } else { " (IPv6)" };
         match self {
@@ -212,8 +216,8 @@ impl fmt::Display for Op {
             Self::Put { set, element, .. } => {
                 write!(f, "{element} missing or different in set {}", set.name(element.family()))
             }
-            Self::Remove { set, element } => write!(f, "{element} not wanted in set {}", set.name(element.family())),
-            Self::Destroy { name } => write!(f, "set {name} not wanted"),
+            Self::Remove { set, element } => write!(f, "unexpected element {element} in set {}", set.name(element.family())),
+            Self::Destroy { name } => write!(f, "unexpected set {name}"),
             Self::Chain { family, table, name, .. } => {
                 write!(f, "chain {name} in {}{} missing or different", table.name(), v(family))
             }
@@ -221,22 +225,22 @@ impl fmt::Display for Op {
                 write!(f, "rule missing in {chain} in {}{}: {line}", table.name(), v(family))
             }
             Self::Unjump { family, table, chain, line } => {
-                write!(f, "rule not wanted in {chain} in {}{}: {line}", table.name(), v(family))
+                write!(f, "unexpected rule in {chain} in {}{}: {line}", table.name(), v(family))
             }
             Self::DropChain { family, table, name } => {
-                write!(f, "chain {name} in {}{} not wanted", table.name(), v(family))
+                write!(f, "unexpected chain {name} in {}{}", table.name(), v(family))
             }
             Self::Add { at, .. } => write!(f, "virtual server {at} missing"),
-            Self::Edit { at, .. } => write!(f, "virtual server {at} different"),
-            Self::Delete { at } => write!(f, "virtual server {at} not wanted"),
+            Self::Edit { at, .. } => write!(f, "virtual server {at} has different scheduler settings"),
+            Self::Delete { at } => write!(f, "unexpected virtual server {at}"),
             Self::Real { at, address, is_new: true, .. } => write!(f, "real server {address} of {at} missing"),
-            Self::Real { at, address, weight, .. } => write!(f, "weight of real server {address} of {at} not {weight}"),
-            Self::Unreal { at, address } => write!(f, "real server {address} of {at} not wanted"),
+            Self::Real { at, address, weight, .. } => write!(f, "weight of real server {address} of {at} is not {weight}"),
+            Self::Unreal { at, address } => write!(f, "unexpected real server {address} of {at}"),
             Self::Route { net, .. } => write!(f, "local route {net} missing or different"),
-            Self::Unroute { net, .. } => write!(f, "local route {net} not wanted"),
-            Self::DropDevice => write!(f, "device {} not wanted", super::DEVICE),
+            Self::Unroute { net, .. } => write!(f, "unexpected local route {net}"),
+            Self::DropDevice => write!(f, "unexpected device {}", super::DEVICE),
             Self::Forget(flows) => flows.fmt(f),
-            Self::Foreign { at } => write!(f, "virtual server {at} was made by somebody else: it is left alone"),
+            Self::Foreign { at } => write!(f, "virtual server {at} belongs to another program and was not modified"),
         }
     }
 }

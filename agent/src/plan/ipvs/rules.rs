@@ -1,4 +1,4 @@
-//! What one service becomes: frontends with their virtual servers, and elements that services may share.
+//! Compiles one Service into IPVS frontends, their virtual servers and shared ipset elements.
 
 use crate::plan::ipvs::book::Marks;
 use crate::plan::ipvs::server::{Server, Virtual, mark};
@@ -11,51 +11,53 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// An address, a protocol and a port that clients send to.
+/// The address, protocol and port that identify a frontend.
 pub type Key = (IpAddr, Protocol, u16);
 
-/// What becomes of a new connection to a frontend.
+/// The action for a new connection to a frontend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It reaches an endpoint.
+    /// The connection is forwarded to an endpoint.
     Served,
-    /// It is refused.
+    /// The connection is rejected.
     Refused,
-    /// It is lost.
+    /// The connection is silently dropped.
     Dropped,
 }
 
-/// Who is masqueraded, and whether clients outside of the cluster have a virtual server of their own.
+/// Determines which clients of a frontend are masqueraded, and whether external clients use a separate virtual server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// A ClusterIP: by the client's address alone.
+    /// A ClusterIP. Masquerading depends only on the client's address.
     Inside,
-    /// Everybody is masqueraded.
+    /// An external frontend with the `Cluster` traffic policy. All clients are masqueraded.
     Masqueraded,
-    /// Clients outside keep their address and reach this node's endpoints.
+    /// An external frontend with the `Local` traffic policy. External clients keep their source address and reach only
+    /// this node's endpoints.
     Local {
-        /// They have one to go to.
+        /// Whether this node has an active endpoint. If not, traffic from external clients is dropped.
         admits: bool,
-        /// Mark and virtual server of those outside; `None`: there is no endpoint, nor was there one lately.
+        /// The packet mark and virtual server for external clients, or `None` if there are neither local nor draining
+        /// endpoints.
         outside: Option<(u32, Arc<Server>)>,
     },
 }
 
-/// A frontend.
+/// The desired IPVS configuration of one frontend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frontend {
-    /// New connections.
+    /// The action for new connections.
     pub verdict: Verdict,
-    /// Masquerading, and clients outside.
+    /// The masquerading and routing policy for clients.
     pub reach: Reach,
-    /// Sources that are let in; empty: all.
+    /// The allowed source ranges. Empty allows all sources.
     pub sources: Arc<Vec<IpNet>>,
-    /// Its virtual server; `None`: it has no endpoints, nor any that keep connections.
+    /// The virtual server, or `None` if there are neither active nor draining endpoints.
     pub server: Option<Arc<Server>>,
 }
 
 impl Frontend {
-    /// Its elements: set, element and mark.
+    /// Returns the frontend's ipset elements, with their packet marks.
     #[must_use]
     pub fn elements(&self, (ip, protocol, port): Key) -> BTreeMap<(Set, Element), u32> {
         let element = Element::Port(ip, protocol, port);
@@ -87,7 +89,7 @@ impl Frontend {
         elements
     }
 
-    /// Its virtual servers.
+    /// Returns the frontend's virtual servers: the one selected by address and the one selected by mark, if present.
     pub fn servers(&self, key: Key) -> impl Iterator<Item = (Virtual, &Arc<Server>)> {
         let outside = match &self.reach {
             Reach::Local { outside: Some((mark, server)), .. } => {
@@ -98,7 +100,7 @@ impl Frontend {
         self.server.iter().map(move |server| (Virtual::of(key), server)).chain(outside)
     }
 
-    /// Its mark.
+    /// Returns the packet mark that selects the virtual server for external clients, if there is one.
     #[must_use]
     pub fn mark(&self) -> Option<u32> {
         match &self.reach {
@@ -107,7 +109,7 @@ impl Frontend {
         }
     }
 
-    /// With another mark, if it has one.
+    /// Returns a copy that uses `mark`. A frontend without a mark is copied unchanged.
     #[must_use]
     pub fn with_mark(&self, mark: u32) -> Self {
         let mut frontend = self.clone();
@@ -118,17 +120,17 @@ impl Frontend {
     }
 }
 
-/// A service's rules.
+/// The compiled IPVS configuration of one Service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Its frontends.
+    /// The Service's frontends.
     pub frontends: BTreeMap<Key, Arc<Frontend>>,
-    /// Elements that it may share with other services.
+    /// The ipset elements that other Services may also need.
     pub shared: BTreeSet<(Set, Element)>,
 }
 
 impl Rules {
-    /// Compiles a service for a node in a zone; marks stay what they were.
+    /// Compiles a Service for a node in `zone`. Frontends keep the marks that they had in `previous`.
     #[must_use]
     pub fn compile(
         view: &ServiceView,
@@ -152,10 +154,10 @@ struct Compiler<'a> {
     rules: Rules,
 }
 
-/// Virtual servers of a port's external addresses.
+/// The virtual servers for the external frontends of one port.
 struct Servers {
     everyone: Option<Arc<Server>>,
-    /// Of those outside, if policy is Local.
+    /// The virtual server for external clients under the `Local` traffic policy.
     local: Option<Arc<Server>>,
 }
 
@@ -167,7 +169,7 @@ impl Compiler<'_> {
         let (everyone, local) = (Server::of(plan, &plan.cluster), Server::of(plan, &plan.local));
         let servers =
             Servers { everyone: everyone.map(Arc::new), local: local.map(|server| Arc::new(server.by_mark())) };
-        // None is let in from everywhere: no guard is needed, and no set takes a network of no length.
+        // A /0 range allows every source, so no filter is needed. Ipsets cannot store a /0 network anyway.
         let open = plan.source_ranges.iter().any(|net| net.prefix_len() == 0);
         let ranges = if open || !plan.has_endpoints { Vec::new() } else { plan.source_ranges.clone() };
         let (all, some) = (Arc::new(Vec::new()), Arc::new(ranges));
@@ -224,7 +226,8 @@ impl Compiler<'_> {
     }
 }
 
-/// No endpoint anywhere is refused loudly; one that policy keeps away is not ours to refuse: another path may serve.
+/// Chooses a frontend's verdict. It rejects if the Service has no endpoints at all. If only the `Local` policy excludes
+/// them, it drops instead, because a retry may reach a node that has one.
 fn verdict(none: bool, elsewhere: bool) -> Verdict {
     match (none, elsewhere) {
         (false, _) => Verdict::Served,

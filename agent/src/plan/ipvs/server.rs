@@ -1,7 +1,7 @@
-//! Virtual servers and their real servers, as IPVS has them.
+//! IPVS virtual servers and their real servers.
 //!
-//! INVARIANT: a mark of ours lies in [`MARKS`], never has the bit that asks for masquerading, and fits `ipvsadm`, which
-//! takes no more than 31 bits.
+//! Invariant: Fairlead's packet marks lie in [`MARKS`], never have the masquerade bit set, and fit in the 31 bits that
+//! `ipvsadm` accepts.
 
 use crate::plan::Family;
 use crate::plan::iptables::rule::MASQUERADE_MARK;
@@ -13,29 +13,30 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
-/// Packet marks that lead to virtual servers of ours.
+/// The range of packet marks that select Fairlead's virtual servers.
 pub const MARKS: Range<u32> = 0x7f00_0000..0x8000_0000;
-/// So many of them can be in use.
+/// The number of usable marks: those in [`MARKS`] without the masquerade bit.
 pub const MOST_MARKS: u32 = (MARKS.end - MARKS.start) / 2;
 
-/// The service is persistent.
+/// The IPVS flag that enables persistence (session affinity).
 pub const PERSISTENT: u32 = 1;
-/// The scheduler takes the next real server for one of weight 0 (`mh-fallback`, `sh-fallback`).
+/// The scheduler flag that skips to the next real server if the hashed one has weight 0 (`mh-fallback`, `sh-fallback`).
 const FALLBACK: u32 = 8;
-/// Flags that are a service's own; the kernel sets others.
+/// The mask of the virtual server flags that user space configures. The kernel sets the others.
 pub const FLAGS: u32 = 0x3d;
 
-/// Stands for the weight of a real server that isn't reached by masquerading, so that it differs from every other.
+/// A sentinel weight for an observed real server whose forwarding method is not masquerading. It differs from every
+/// desired weight, so the diff repairs that server.
 pub const NOT_MASQUERADED: u32 = u32::MAX;
 
-/// The mark of a number.
+/// Encodes a mark number as a packet mark in [`MARKS`], skipping the masquerade bit.
 #[must_use]
 pub fn mark(number: u32) -> u32 {
     let low = number & (MASQUERADE_MARK - 1);
     MARKS.start | (number & !(MASQUERADE_MARK - 1)) << 1 | low
 }
 
-/// The number of a mark, if it is one of ours.
+/// Decodes a packet mark into its mark number. Returns `None` if the mark is not one of Fairlead's.
 #[must_use]
 pub fn number(mark: u32) -> Option<u32> {
     let ours = MARKS.contains(&mark) && mark & MASQUERADE_MARK == 0;
@@ -43,23 +44,23 @@ pub fn number(mark: u32) -> Option<u32> {
     ours.then_some(rest >> 1 & !(MASQUERADE_MARK - 1) | rest & (MASQUERADE_MARK - 1))
 }
 
-/// How a packet finds its virtual server.
+/// Identifies a virtual server by the packets that it matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Virtual {
-    /// By where it goes.
+    /// Matches by protocol, destination address and port.
     Address(Protocol, SocketAddr),
-    /// By its mark.
+    /// Matches by packet mark.
     Mark(Family, u32),
 }
 
 impl Virtual {
-    /// Of an address and a port.
+    /// Returns the ID of the virtual server at a frontend's address, protocol and port.
     #[must_use]
     pub fn of((ip, protocol, port): (IpAddr, Protocol, u16)) -> Self {
         Self::Address(protocol, SocketAddr::new(ip, port))
     }
 
-    /// As `ipvsadm` names it.
+    /// Returns the `ipvsadm` option that selects this virtual server.
     #[must_use]
     pub fn option(&self) -> String {
         match self {
@@ -71,7 +72,7 @@ impl Virtual {
         }
     }
 
-    /// Its family.
+    /// Returns the virtual server's address family.
     #[must_use]
     pub fn family(&self) -> Family {
         match self {
@@ -91,28 +92,29 @@ impl fmt::Display for Virtual {
     }
 }
 
-/// How it chooses.
+/// The settings with which a virtual server chooses a real server.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Balance {
-    /// Name of the kernel's scheduler.
+    /// The name of the IPVS scheduler.
     pub scheduler: Cow<'static, str>,
-    /// The kernel's flags, those of [`FLAGS`].
+    /// The IPVS flags, restricted to [`CONFIGURABLE_FLAGS`].
     pub flags: u32,
-    /// Seconds for which a client stays with its real server; 0: for this connection only.
+    /// The session affinity timeout in seconds, or 0 for no affinity.
     pub persistence: u32,
 }
 
-/// A virtual server.
+/// An IPVS virtual server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// How it chooses.
+    /// The scheduler settings.
     pub balance: Balance,
-    /// Weights of its real servers; 0: nothing new.
+    /// The weight of each real server. One with weight 0 gets no new connections.
     pub reals: BTreeMap<SocketAddr, u32>,
 }
 
 impl Server {
-    /// For the endpoints of a port, and those that keep their connections. `None`: there are none.
+    /// Builds a virtual server from the `active` endpoints and, with weight 0, the draining endpoints of `plan`.
+    /// Returns `None` if there are neither.
     #[must_use]
     pub fn of(plan: &PortPlan, chosen: &[Backend]) -> Option<Self> {
         let mut reals: BTreeMap<SocketAddr, u32> = plan.kept.iter().map(|address| (*address, 0)).collect();
@@ -120,8 +122,10 @@ impl Server {
         (!reals.is_empty()).then(|| Self { balance: balance(plan, chosen), reals })
     }
 
-    /// The same, found by mark. A persistent one doesn't translate ports then (`ip_vs_sched_persist` goes by the port of
-    /// the virtual server, which has none): clients stay by a hash of their address.
+    /// Adapts the virtual server to selection by packet mark.
+    ///
+    /// Persistence is replaced with Maglev hashing of the client address. A persistent virtual server that is selected
+    /// by mark does not translate ports, because `ip_vs_sched_persist` uses the virtual server's port and it has none.
     #[must_use]
     pub fn by_mark(mut self) -> Self {
         if self.balance.persistence > 0 {
@@ -152,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_numbers_without_the_masquerade_bit() {
+    fn marks_round_trip_and_avoid_masquerade_bit() {
         for one in [0, 1, 0x3fff, 0x4000, 0x4001, 0xabcd, MOST_MARKS - 1] {
             let mark = mark(one);
             assert!(MARKS.contains(&mark) && mark & MASQUERADE_MARK == 0, "{mark:#x}");

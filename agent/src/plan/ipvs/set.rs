@@ -1,6 +1,7 @@
-//! The ipsets that the fixed rules look into, and their elements: what a service costs beside its virtual servers.
+//! The ipsets that the fixed rules match on, and their elements.
 //!
-//! INVARIANT: [`Set::named`] is the inverse of [`Set::name`]; what is neither is not ours and is never touched.
+//! Invariant: [`Set::from_name`] is the inverse of [`Set::name`]. Ipsets without [`PREFIX`] belong to other programs
+//! and are never modified.
 
 use crate::plan::Family;
 use crate::plan::service::Protocol;
@@ -8,40 +9,41 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::IpAddr;
 
-/// What every name of ours begins with: sets, and chains too.
+/// The prefix of all of Fairlead's ipset and chain names in IPVS mode.
 pub const PREFIX: &str = "FAIRLEAD-";
 
-/// A set; each family has its own.
+/// One of Fairlead's ipsets. Each address family has its own instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Set {
-    /// ClusterIPs: ports of them that aren't served are refused.
+    /// ClusterIPs. Traffic to ports that are not served is rejected.
     ClusterIps,
-    /// External and load balancers' addresses that are local because of us; likewise.
+    /// External and load-balancer IPs that Fairlead makes local. Traffic to ports that are not served is rejected.
     Addresses,
-    /// Frontends with endpoints: let in, to be taken by IPVS.
+    /// Frontends with endpoints. Their traffic is accepted so that it reaches IPVS.
     Served,
-    /// Frontends without any endpoint: refused.
+    /// Frontends of Services without endpoints. Their traffic is rejected.
     Refused,
-    /// Frontends that policy leaves without one: dropped.
+    /// Frontends whose traffic policy excludes every endpoint. Their traffic is dropped.
     Dropped,
-    /// Frontends without an endpoint for those outside.
+    /// Frontends without an endpoint for external clients, whose traffic is dropped.
     OutsideDropped,
-    /// Frontends that reach this node's endpoints only if the client is outside: the mark of their other virtual server.
+    /// Frontends whose external clients reach only this node's endpoints. Each element stores the packet mark of the
+    /// virtual server for those clients.
     Local,
     /// Frontends whose clients are masqueraded.
     Masquerade,
-    /// Frontends that admit some sources only.
+    /// Frontends that are restricted to source ranges.
     Guarded,
-    /// Which ones.
+    /// The allowed (frontend, source range) pairs of the [`Set::Guarded`] frontends.
     Admitted,
-    /// Endpoints, twice: a pod that reaches itself.
+    /// (endpoint, endpoint address) pairs, which match a pod that reaches itself through a Service.
     Hairpin,
-    /// Ports at which load balancers ask for this node's endpoints.
+    /// The health check NodePorts that load balancers probe.
     Health,
 }
 
 impl Set {
-    /// All.
+    /// All ipsets.
     pub const ALL: [Self; 12] = [
         Self::ClusterIps,
         Self::Addresses,
@@ -74,7 +76,7 @@ impl Set {
         }
     }
 
-    /// Its name: at most the kernel's 31 characters.
+    /// Returns the ipset's name, which fits the kernel's limit of 31 characters.
     #[must_use]
     pub fn name(self, family: Family) -> String {
         match family {
@@ -83,7 +85,7 @@ impl Set {
         }
     }
 
-    /// The set of that name.
+    /// Returns the family and ipset that have `name`, if any.
     #[must_use]
     pub fn named(name: &str) -> Option<(Family, Self)> {
         let rest = name.strip_prefix(PREFIX)?;
@@ -91,7 +93,7 @@ impl Set {
         Self::ALL.into_iter().find(|set| set.word() == word).map(|set| (family, set))
     }
 
-    /// The kernel's type.
+    /// Returns the ipset's type, such as `hash:ip`.
     #[must_use]
     pub fn kind(self) -> &'static str {
         match self {
@@ -102,28 +104,28 @@ impl Set {
         }
     }
 
-    /// Its elements carry a packet mark.
+    /// Returns `true` if the ipset's elements store a packet mark.
     #[must_use]
     pub fn has_marks(self) -> bool {
         self == Self::Local
     }
 }
 
-/// An element of a set.
+/// An element of an ipset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Element {
-    /// An address.
+    /// A `hash:ip` element: an address.
     Ip(IpAddr),
-    /// An address and a port.
+    /// A `hash:ip,port` element: an address, protocol and port.
     Port(IpAddr, Protocol, u16),
-    /// With another address.
+    /// A `hash:ip,port,ip` element: an address, protocol and port, and a source address.
     PortIp(IpAddr, Protocol, u16, IpAddr),
-    /// With a network.
+    /// A `hash:ip,port,net` element: an address, protocol and port, and a source network.
     PortNet(IpAddr, Protocol, u16, IpNet),
 }
 
 impl Element {
-    /// Its first address.
+    /// Returns the element's first address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
         match self {
@@ -131,13 +133,13 @@ impl Element {
         }
     }
 
-    /// Its family.
+    /// Returns the element's address family.
     #[must_use]
     pub fn family(&self) -> Family {
         Family::of(self.ip())
     }
 
-    /// The address and port that it is about, if it has a port.
+    /// Returns the element's address, protocol and port, or `None` if it has no port.
     #[must_use]
     pub fn frontend(&self) -> Option<(IpAddr, Protocol, u16)> {
         match self {
@@ -150,7 +152,7 @@ impl Element {
 }
 
 impl fmt::Display for Element {
-    /// As `ipset` prints it.
+    /// Formats the element as `ipset` prints it.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Ip(ip) => write!(f, "{ip}"),
@@ -166,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_and_are_read_back() {
+    fn names_fit_kernel_limit_and_round_trip() {
         for set in Set::ALL {
             for family in Family::ALL {
                 let name = set.name(family);

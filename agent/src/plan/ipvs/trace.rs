@@ -1,8 +1,10 @@
-//! Follows packets through IPVS and what belongs to it as a kernel was seen to hold them. Pure.
+//! Traces packets through the observed virtual servers, ipsets and iptables rules of IPVS mode. Pure.
 //!
-//! The order is the kernel's: what comes from elsewhere meets mangle and nat PREROUTING, filter INPUT, IPVS, nat POSTROUTING;
-//! what the node sends meets mangle and nat OUTPUT, IPVS, then filter OUTPUT if IPVS left it. Of built-in chains only the
-//! jumps to ours are known. INVARIANT: a rule in a chain of ours that we don't write ends in `End::Unknown`.
+//! Evaluation follows the kernel's order. Packets from other hosts traverse mangle and nat PREROUTING, filter INPUT,
+//! IPVS and nat POSTROUTING. Locally generated packets traverse mangle and nat OUTPUT, IPVS, and then filter OUTPUT if
+//! IPVS did not take them. In the built-in chains, only the jumps to Fairlead's chains are visible.
+//!
+//! Invariant: an unrecognized rule in one of Fairlead's chains yields [`TraceOutcome::Unknown`].
 
 use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::ipvs::chain::{self, JUMPS, Match, Rule, Table, Target};
@@ -13,10 +15,10 @@ use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Chains within chains at most: a loop, which no kernel takes, ends here.
+/// The maximum depth of nested jumps. It ends chain loops, which a real kernel would have rejected.
 const DEPTH: usize = 16;
 
-/// Follows packets.
+/// Traces each of `packets` through the `observed` state.
 #[must_use]
 pub fn trace(observed: &Objects, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
     let vocabulary = Family::ALL.map(|family| {
@@ -34,7 +36,7 @@ pub fn trace(observed: &Objects, facts: &NodeFacts, packets: &[Packet]) -> Vec<T
     packets.iter().map(follow).collect()
 }
 
-/// A packet on its way.
+/// The state of the packet on one branch of the trace.
 #[derive(Clone, Copy)]
 struct Walk {
     destination: SocketAddr,
@@ -45,7 +47,7 @@ struct Walk {
 
 enum Verdict {
     Pass,
-    /// The table has nothing more to say.
+    /// The packet is accepted, which skips the rest of the table.
     Accept,
     Masquerade,
     End(End),
@@ -56,7 +58,7 @@ struct Tracer<'a> {
     facts: &'a NodeFacts,
     packet: &'a Packet,
     family: Family,
-    /// Rules of ours by their text.
+    /// The rules that Fairlead writes, keyed by their text.
     vocabulary: &'a BTreeMap<Family, BTreeMap<String, Rule>>,
     journal: Journal,
 }
@@ -84,7 +86,7 @@ impl Tracer<'_> {
         if let Some((at, server)) = found.and_then(|at| Some((at, self.observed.servers.get(&at)?))) {
             return self.balance((at, server), walk);
         }
-        // IPVS takes the node's own packets before the filter does.
+        // IPVS sees locally generated packets before the filter table does.
         if from_here && let Verdict::End(end) = self.hook((Table::Filter, "OUTPUT"), &mut walk) {
             return self.journal.end(end, walk.likely);
         }
@@ -103,12 +105,12 @@ impl Tracer<'_> {
         let rule = format!("{at} {}", server.balance.scheduler);
         let place = At { hook: "ipvs", chain: "virtual servers", rule: &rule };
         if chosen.is_empty() {
-            self.journal.step(place, "no real server takes anything new: refuses it", walk.likely);
+            self.journal.step(place, "rejects the packet: no real server accepts new connections", walk.likely);
             return self.journal.end(End::Rejected, walk.likely);
         }
         for (address, weight) in chosen {
             let likely = walk.likely * f64::from(weight) / all;
-            self.journal.step(place, &format!("the destination becomes {address}"), likely);
+            self.journal.step(place, &format!("translates the destination to {address}"), likely);
             self.leave(Walk { destination: address, likely, ..walk });
         }
     }
@@ -123,7 +125,7 @@ impl Tracer<'_> {
         self.journal.end(end, walk.likely);
     }
 
-    /// Our chains of a hook, where something leads to them.
+    /// Evaluates those of Fairlead's chains for a hook whose jumps are installed.
     fn hook(&mut self, (table, hook): (Table, &'static str), walk: &mut Walk) -> Verdict {
         let observed = self.observed;
         let in_place = observed.families.get(&self.family).and_then(|all| all.jumps.get(&(table, hook.to_owned())));
@@ -146,7 +148,7 @@ impl Tracer<'_> {
             let at = At { hook: &place, chain: name, rule: line };
             let Some(rule) = vocabulary.get(&self.family).and_then(|rules| rules.get(line)).filter(|_| depth > 0)
             else {
-                self.journal.step(at, "unknown rule: what it does can't be told", walk.likely);
+                self.journal.step(at, "unknown rule: cannot determine its effect", walk.likely);
                 return Verdict::End(End::Unknown);
             };
             if !rule.matches.iter().all(|one| self.matches(one, walk)) {
@@ -218,20 +220,20 @@ impl Tracer<'_> {
     }
 }
 
-/// In a few words; `None`: it did nothing to this packet.
+/// Describes the effect of `target` for the trace, or returns `None` if there is nothing to report.
 fn effect(target: Target, taken: Option<u32>) -> Option<String> {
     Some(match target {
-        Target::Accept => "lets it through".to_owned(),
-        Target::Drop => "loses it".to_owned(),
+        Target::Accept => "accepts the packet".to_owned(),
+        Target::Drop => "drops the packet".to_owned(),
         Target::Return => return None,
-        Target::Reset => "refuses it with a reset".to_owned(),
-        Target::Reject => "refuses it with an ICMP error".to_owned(),
-        Target::Mark => "marks it for masquerading".to_owned(),
+        Target::Reset => "rejects the packet with a TCP reset".to_owned(),
+        Target::Reject => "rejects the packet with an ICMP error".to_owned(),
+        Target::Mark => "marks the packet for masquerading".to_owned(),
         Target::MarkServiceFlow => MARKS_SERVICE_FLOW.to_owned(),
-        Target::Unmark => "clears the mark".to_owned(),
-        Target::Masquerade => "puts the node's address in the source's place".to_owned(),
+        Target::Unmark => "clears the masquerade mark".to_owned(),
+        Target::Masquerade => "masquerades the source as the node's address".to_owned(),
         Target::TakeMark(_) => {
-            format!("marks it {:#x}, as one from outside", taken.filter(|one| server::number(*one).is_some())?)
+            format!("marks the packet as external traffic ({:#x})", taken.filter(|one| server::number(*one).is_some())?)
         }
         Target::Jump(next) => format!("jumps to {next}"),
     })

@@ -1,7 +1,8 @@
-//! What services share in a table: numbers of pools and classes, hairpins, and frontends that two services claim.
+//! Resources that Services share in an nftables table: pool IDs, class numbers, hairpin elements, and frontends that
+//! several Services claim.
 //!
-//! INVARIANT: an element that several services ask for is there as long as one of them does; where they ask for different
-//! data the first by name has it, as it would have after a restart.
+//! Invariant: a shared element exists while at least one Service needs it. If Services need different data for it, the
+//! first by name wins, so the result is the same after a restart.
 
 use crate::plan::flows;
 use crate::plan::nftables::class::{Class, Classes};
@@ -15,42 +16,44 @@ use fairlead_proto::view::{NamespacedName, tighten};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// A service before and after a change.
+/// One Service's rules before and after a change.
 #[derive(Clone, Copy)]
 pub struct Step<'a> {
-    /// Its name.
+    /// The Service's name.
     pub name: &'a NamespacedName,
-    /// Before.
+    /// The previous rules, if any.
     pub old: Option<&'a Rules>,
-    /// After.
+    /// The new rules, if any.
     pub new: Option<&'a Rules>,
 }
 
-/// The book.
+/// Tracks the resources that Services share in nftables mode.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Book {
-    /// Numbers of pools.
+    /// The allocator of pool IDs.
     pub numbers: Numbers,
     v4: Page,
     v6: Page,
 }
 
-/// One family's part.
+/// The shared resources of one family's table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
-    /// Some service needs the table.
+    /// Whether a Service has needed the table since the resources were last rebuilt.
     pub in_use: bool,
-    /// Classes.
+    /// The pool classes and their numbers.
     pub classes: Classes,
     affinities: BTreeSet<u32>,
     ranges: BTreeSet<u8>,
     node_port_ranges: BTreeSet<u8>,
+    /// The number of Services that need each hairpin element.
     hairpins: BTreeMap<Bytes, u32>,
+    /// The data that each Service requests for an element of an external frontend.
     claims: BTreeMap<(Set, Bytes), BTreeMap<NamespacedName, Bytes>>,
 }
 
 impl Book {
-    /// One family's part.
+    /// Returns the resources of `family`.
     #[must_use]
     pub fn page(&self, family: Family) -> &Page {
         match family {
@@ -59,7 +62,7 @@ impl Book {
         }
     }
 
-    /// One family's part.
+    /// Returns the resources of `family` for modification.
     pub fn page_mut(&mut self, family: Family) -> &mut Page {
         match family {
             Family::V4 => &mut self.v4,
@@ -67,15 +70,16 @@ impl Book {
         }
     }
 
-    /// Gives back what it doesn't need, after many were taken in.
+    /// Releases excess memory after many Services have been registered.
     pub fn tighten(&mut self) {
         for family in Family::ALL {
             tighten(&mut self.page_mut(family).hairpins);
         }
     }
 
-    /// Notes a service's change and adds the ops that bring it about. `false`: the numbers of classes are used up, and the
-    /// kernel must be compared as a whole to free some.
+    /// Records one Service's change and appends the operations that apply it.
+    ///
+    /// Returns `false` if the class numbers are exhausted. A full diff is then required to free the unused ones.
     pub fn change(&mut self, step: Step<'_>, facts: &NodeFacts, ops: &mut Vec<Op>) -> bool {
         let mut complete = true;
         for family in Family::ALL {
@@ -89,7 +93,7 @@ impl Book {
         complete
     }
 
-    /// Notes a service that wasn't in it, and whose elements a kernel is compared with anyway.
+    /// Registers a new Service without generating operations, for use before a full diff.
     pub fn take_in(&mut self, name: &NamespacedName, rules: &Rules, facts: &NodeFacts) {
         let step = Step { name, old: None, new: Some(rules) };
         for family in Family::ALL.into_iter().filter(|family| !rules.family(*family).is_empty()) {
@@ -104,7 +108,7 @@ impl Book {
 }
 
 impl Page {
-    /// What the table should be, but for its elements.
+    /// Returns the desired structure of the table: everything except its elements.
     #[must_use]
     pub fn structure(&self, family: Family, facts: &NodeFacts) -> Structure {
         let needs = Needs {
@@ -116,14 +120,14 @@ impl Page {
         structure(family, facts, &needs)
     }
 
-    /// Numbers a class as the kernel does.
+    /// Assigns `class` the number that it has in the kernel, unless either is already assigned.
     pub fn adopt(&mut self, class: Class, number: u16) {
         if self.classes.adopt(class, number) {
             self.affinities.extend(class.affinity);
         }
     }
 
-    /// Elements that services share, with the data that counts.
+    /// Returns the shared elements, each with its effective data.
     pub fn shared(&self) -> impl Iterator<Item = ((Set, &Bytes), &Bytes)> {
         const NONE: &Bytes = &Bytes::NONE;
         let hairpins = self.hairpins.keys().map(|key| ((Set::Hairpins, key), NONE));
@@ -135,7 +139,7 @@ impl Page {
     }
 }
 
-/// Splits what a service shares with others off its elements.
+/// Removes the elements that other Services may also need from `elements`, and returns them.
 #[must_use]
 pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> Elements {
     let own: BTreeSet<IpAddr> = ports.iter().flat_map(|port| port.plan.cluster_ips.iter().copied()).collect();
@@ -162,6 +166,7 @@ pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> 
     shared
 }
 
+/// Applies a [`ServiceChange`] to one family's resources and appends the resulting operations.
 struct Writer<'a> {
     page: &'a mut Page,
     family: Family,
@@ -193,7 +198,8 @@ impl Writer<'_> {
         rules.map(|rules| rules.elements(self.family, context)).unwrap_or_default()
     }
 
-    /// Makes the table, classes and the like that are needed from now on.
+    /// Creates the table, classes, sets and rules that the new version of the Service requires. Returns `false` if the
+    /// class numbers are exhausted.
     fn grow(&mut self, step: Step<'_>) -> bool {
         let Some(new) = step.new.filter(|new| !new.family(self.family).is_empty()) else {
             return true;
@@ -209,7 +215,8 @@ impl Writer<'_> {
                 let lengths = port.plan.source_ranges.iter().map(ipnet::IpNet::prefix_len);
                 next.node_port_ranges.extend(port.plan.node_port.into_iter().flat_map(|_| lengths.clone()));
                 next.ranges.extend(lengths);
-                // A node's own way to a load balancer's address.
+                // The node itself may connect with the load-balancer IP as its source, which needs a single-address
+                // range.
                 next.ranges.extend((!port.plan.source_ranges.is_empty()).then_some(host_length(self.family)));
             }
         }
@@ -302,7 +309,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Clients that stay with an endpoint that left its pool.
+    /// Appends operations that delete the session affinity entries of endpoints that left their pool.
     fn purge(&mut self, step: Step<'_>) {
         let after: BTreeMap<u32, &[_]> =
             step.new.into_iter().flat_map(Rules::pools).map(|pool| (pool.id, pool.slots.as_slice())).collect();

@@ -1,26 +1,28 @@
-//! Classes of pools: how an endpoint is drawn. Each has a number, which a pool's word carries, and a chain.
+//! Pool classes. Pools that select an endpoint in the same way form a class, which has one chain and a number. The
+//! `pools` map stores the class number next to each pool's ID.
 //!
-//! INVARIANT: a number means one class for as long as some pool may carry it; a chain is made before a pool of its class.
+//! Invariants: a number identifies the same class for as long as any pool may refer to it, and a class's chain is
+//! created before its first pool.
 
 use crate::plan::nftables::set::MOST_CLASSES;
 use crate::plan::service::Protocol;
 use std::collections::BTreeMap;
 
-/// How an endpoint is drawn.
+/// The parameters that determine how an endpoint is selected from a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Class {
-    /// Protocol of the pool.
+    /// The pool's transport protocol.
     pub protocol: Protocol,
-    /// Slots to draw from.
+    /// The number of slots in the pool.
     pub slots: u32,
-    /// The slot is a hash of the source, not drawn.
+    /// Whether the slot is chosen by a hash of the source address rather than at random.
     pub maglev: bool,
-    /// Seconds for which a client stays with its endpoint, if it does.
+    /// The session affinity timeout in seconds, if affinity is enabled.
     pub affinity: Option<u32>,
 }
 
 impl Class {
-    /// Name of its chain.
+    /// Returns the name of the chain that selects endpoints for this class.
     #[must_use]
     pub fn chain(self) -> String {
         let hashed = if self.maglev { "-maglev" } else { "" };
@@ -31,7 +33,7 @@ impl Class {
         }
     }
 
-    /// By the name of its chain.
+    /// Parses a name that [`Class::chain_name`] generated.
     #[must_use]
     pub fn named(chain: &str) -> Option<Self> {
         let (protocol, rest) = chain.strip_prefix("pick-")?.split_once('-')?;
@@ -48,23 +50,23 @@ impl Class {
     }
 }
 
-/// Classes and their numbers, of one family.
+/// The numbers assigned to the classes of one address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Classes(BTreeMap<Class, u16>);
 
 impl Classes {
-    /// A class's number.
+    /// Returns the number of `class`, if it has one.
     #[must_use]
     pub fn number(&self, class: Class) -> Option<u16> {
         self.0.get(&class).copied()
     }
 
-    /// Every class.
+    /// Returns every class with its number.
     pub fn iter(&self) -> impl Iterator<Item = (Class, u16)> {
         self.0.iter().map(|(class, number)| (*class, *number))
     }
 
-    /// Numbers a class if it has no number. True if it had none.
+    /// Assigns the lowest free number to `class`. Returns `false` if it already has one or no number is free.
     pub fn add(&mut self, class: Class) -> bool {
         if self.0.contains_key(&class) {
             return false;
@@ -77,7 +79,8 @@ impl Classes {
         true
     }
 
-    /// Numbers a class as the kernel does; `false` if either is taken.
+    /// Assigns `class` the number that it has in the kernel. Returns `false` if the number is 0 or either is already
+    /// assigned.
     pub fn adopt(&mut self, class: Class, number: u16) -> bool {
         let free = number != 0 && !self.0.contains_key(&class) && !self.0.values().any(|one| *one == number);
         if free {
@@ -86,7 +89,7 @@ impl Classes {
         free
     }
 
-    /// Forgets a class that no pool has.
+    /// Removes a class that no pool uses.
     pub fn remove(&mut self, class: Class) {
         self.0.remove(&class);
     }
@@ -101,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_is_found_by_its_chain() {
+    fn chain_names_round_trip() {
         let plain = class(3);
         let maglev = Class { slots: 4_093, maglev: true, ..plain };
         let sticky = Class { affinity: Some(10_800), ..maglev };
@@ -114,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_not_shared() {
+    fn class_numbers_are_unique() {
         let mut classes = Classes::default();
         assert!(classes.adopt(class(2), 1));
         assert!(!classes.adopt(class(3), 1));

@@ -1,4 +1,5 @@
-//! From what a kernel holds to what it should hold, and from what it holds to the numbers that a restarted agent goes on with.
+//! Computes the nftables operations that turn the observed state into the desired one, and adopts the kernel's pool
+//! IDs, slots and class numbers after an agent restart.
 
 use crate::plan::compile::Desired;
 use crate::plan::flows::{self, Bindings, Frontend};
@@ -17,10 +18,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// Every service's rules.
+/// The encoded rules of every Service.
 type Services = BTreeMap<NamespacedName, Arc<Packed>>;
 
-/// What makes a table's structure.
+/// Appends the operations that create or update the sets, chains and class mappings of `after`.
 pub fn build(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
     for (name, lines) in after.sets.iter().filter(|(name, _)| !before.sets.contains_key(*name)) {
         ops.push(Op::Declare { family, name: name.clone(), lines: lines.clone() });
@@ -36,7 +37,7 @@ pub fn build(family: Family, before: &Structure, after: &Structure, ops: &mut Ve
     }
 }
 
-/// What removes a table's structure that isn't wanted.
+/// Appends the operations that delete the sets, chains and class mappings that are not in `after`.
 fn sweep(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op>) {
     for class in before.picks.keys().filter(|class| !after.picks.contains_key(class)) {
         ops.push(Op::Unpick { family, class: *class });
@@ -49,7 +50,7 @@ fn sweep(family: Family, before: &Structure, after: &Structure, ops: &mut Vec<Op
     }
 }
 
-/// From an observed kernel to the desired one.
+/// Returns the operations that turn the `observed` state into the `desired` one.
 #[must_use]
 pub fn diff(observed: &Observed, desired: &Desired<NftablesPlane>) -> Vec<Op> {
     let Desired { services, facts, book, .. } = desired;
@@ -82,13 +83,14 @@ pub fn diff(observed: &Observed, desired: &Desired<NftablesPlane>) -> Vec<Op> {
     ops
 }
 
-/// What removes our tables.
+/// Returns the operations that delete Fairlead's tables in `families`.
 #[must_use]
 pub fn cleanup(families: Vec<Family>) -> Vec<Op> {
     families.into_iter().map(|family| Op::DropTable { family }).collect()
 }
 
-/// Sets of another type, and chains at another hook, can't be changed in place: another version made them.
+/// Returns `true` if the table can be updated in place. It cannot if a set has a different type or a chain has a
+/// different hook, as when another version of the agent created it.
 fn fits(observed: &Structure, wanted: &Structure) -> bool {
     let same_type =
         |(name, lines): (&String, &Vec<String>)| observed.sets.get(name).is_none_or(|observed| observed == lines);
@@ -99,7 +101,8 @@ fn fits(observed: &Structure, wanted: &Structure) -> bool {
     wanted.sets.iter().all(same_type) && wanted.chains.iter().all(same_hook)
 }
 
-/// Elements of all services, in the order of their keys. They are very many: a list takes a third of a map's time.
+/// Returns the elements of all Services, sorted by key. There are very many, and building a sorted `Vec` takes a third
+/// of the time of a map.
 fn elements(services: &Services, family: Family, (page, facts): (&Page, &NodeFacts)) -> Vec<((Set, Bytes), Bytes)> {
     let mut all = Vec::new();
     for rules in services.values().map(|packed| packed.unpack()) {
@@ -113,7 +116,7 @@ fn elements(services: &Services, family: Family, (page, facts): (&Page, &NodeFac
     all
 }
 
-/// What makes elements those that they should be; both are in the order of their keys.
+/// Appends the operations that turn the `before` elements into the `after` elements. Both must be sorted by key.
 fn compare(family: Family, before: &Elements, after: Vec<((Set, Bytes), Bytes)>, ops: &mut Vec<Op>) {
     let mut removed = Vec::new();
     let mut before = before.iter().peekable();
@@ -131,7 +134,8 @@ fn compare(family: Family, before: &Elements, after: Vec<((Set, Bytes), Bytes)>,
     ops.append(&mut removed);
 }
 
-/// Clients of endpoints that left their pool while nobody looked.
+/// Appends operations that delete the session affinity entries of endpoints that are in an observed pool but no longer
+/// in the desired one.
 fn purge(family: Family, before: &Table, services: &Services, ops: &mut Vec<Op>) {
     for port in services.values().flat_map(|packed| std::mem::take(packed.unpack().family_mut(family))) {
         let Some(seconds) = port.plan.affinity_seconds else {
@@ -152,14 +156,14 @@ fn slots(table: &Table, (protocol, pool): (Protocol, u32), family: Family) -> Ve
     (0..).map_while(slot).filter_map(|data| data.to_endpoint(family)).collect()
 }
 
-/// What should be forgotten in a kernel that nobody watched for a while.
+/// Returns the conntrack deletions needed after a period in which the kernel was not monitored.
 #[must_use]
 pub fn strays(desired: &Desired<NftablesPlane>) -> Vec<Op> {
     let of = |family| flows::strays(&wanted_bindings(&desired.services, family), (family, &desired.facts));
     Family::ALL.into_iter().flat_map(of).map(Op::Forget).collect()
 }
 
-/// What should be behind each frontend.
+/// Returns the desired endpoints of each frontend.
 fn wanted_bindings(services: &Services, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
     for rules in services.values().map(|packed| packed.unpack()) {
@@ -168,7 +172,7 @@ fn wanted_bindings(services: &Services, family: Family) -> Bindings {
     bindings
 }
 
-/// What is behind each frontend, by the elements.
+/// Derives the endpoints of each frontend from the map elements.
 fn bindings(elements: &Elements, family: Family) -> Bindings {
     let mut bindings = Bindings::new();
     for set in [Set::Frontends, Set::Outside, Set::NodePorts, Set::OutsideNodePorts] {
@@ -201,10 +205,11 @@ fn frontend(set: Set, key: &Bytes, family: Family) -> Option<Frontend> {
     Some(Frontend { protocol, address: address.flatten(), port: u16::from_be_bytes([high, low]) })
 }
 
-/// Goes on with the numbers and slots that the kernel has, so that what it already holds needs no change.
+/// Rebuilds the shared resources, reusing the kernel's pool IDs, slot order and class numbers so that elements that are
+/// already installed need no change.
 pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
     let mut fresh = Book::default();
-    // A number that the kernel knows is not given anew, whoever had it.
+    // Start after the highest pool ID in the kernel, so that none is reassigned to another Service.
     for table in observed.tables.values() {
         let pools = table.elements.keys().filter(|(set, _)| *set == Set::Pools);
         fresh.numbers.go_past(pools.filter_map(|(_, key)| key.number_at(0)).max().unwrap_or_default());
@@ -222,7 +227,7 @@ pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
         }
         *packed = Arc::new(Packed::from(&rules));
     }
-    // Numbers are given when all that the kernel knows are taken.
+    // Allocate new IDs only now that all of the adopted ones are reserved.
     for (name, packed) in &mut desired.services {
         let mut rules = packed.unpack();
         let mut given = false;
@@ -239,6 +244,7 @@ pub fn adopt(desired: &mut Desired<NftablesPlane>, observed: &Observed) {
     desired.book = fresh;
 }
 
+/// Gives the port's pools the IDs and slot order that they have in the kernel. A pool that cannot be adopted gets ID 0.
 fn adopt_port(port: &mut Port, (table, family): (Option<&Table>, Family), fresh: &mut Book) {
     let plan = &port.plan;
     let frontends = |set, ips: &[IpAddr]| -> Vec<(Set, Bytes)> {
@@ -278,8 +284,8 @@ fn class_of(table: &Table, pool: u32) -> Option<Class> {
     Class::named(table.structure.picks.get(&number)?)
 }
 
-/// Also classes that no pool has now: a packet on its way may still have read their number. If they are very many they are
-/// left to be swept.
+/// Adopts the kernel's class numbers, including unused ones, because a packet in flight may have just read such a
+/// number. If more than half of all numbers are taken, none is adopted, so that the diff deletes the unused classes.
 fn adopt_classes(table: &Table, family: Family, fresh: &mut Book) {
     let picks = &table.structure.picks;
     if picks.len() > usize::from(MOST_CLASSES / 2) {

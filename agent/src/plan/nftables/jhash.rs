@@ -1,11 +1,11 @@
-//! The hash of the `jhash` expression, with which the tracer finds a client's Maglev slot.
+//! The hash function of the nftables `jhash` expression. The tracer uses it to find a client's Maglev slot.
 
-/// A hash as a number below another one (the kernel's `reciprocal_scale`).
+/// Scales `hash` to the range `0..modulus`, like the kernel function of the same name.
 pub(super) fn scaled(hash: u32, below: u32) -> u32 {
     u32::try_from((u64::from(hash) * u64::from(below)) >> 32).unwrap_or_default()
 }
 
-/// Bob Jenkins' hash as the kernel has it (include/linux/jhash.h), of bytes that are whole words.
+/// Computes the kernel's Jenkins hash (include/linux/jhash.h). The length of `bytes` must be a multiple of four.
 pub(super) fn jhash(bytes: &[u8], seed: u32) -> u32 {
     let length = u32::try_from(bytes.len()).unwrap_or_default();
     let mut words: Vec<u32> =
@@ -20,7 +20,7 @@ pub(super) fn jhash(bytes: &[u8], seed: u32) -> u32 {
     while words.len() > 3 {
         add(&mut state, &words);
         words.drain(..3);
-        // Each step takes the word after, then the one before is added to: (a, c, b), (b, a, c), (c, b, a), twice.
+        // The kernel's `__jhash_mix`: (x, y, z) cycles through (a, c, b), (b, a, c) and (c, b, a) twice.
         for (step, turn) in [4, 6, 8, 16, 19, 4].into_iter().enumerate() {
             let (one, two, three) = (step % 3, (step + 2) % 3, (step + 1) % 3);
             state[one] = state[one].wrapping_sub(state[two]) ^ state[two].rotate_left(turn);
@@ -42,10 +42,11 @@ pub(super) fn jhash(bytes: &[u8], seed: u32) -> u32 {
 mod tests {
     use super::*;
 
-    /// What its C gives on a little-endian machine; the kernel tests ask the kernel itself.
+    /// The expected values come from the C implementation on a little-endian machine. The kernel tests compare against
+    /// a running kernel.
     #[test]
     #[cfg(target_endian = "little")]
-    fn hashes_are_the_kernels() {
+    fn matches_kernel_implementation() {
         let mut six = [0; 16];
         six[..4].copy_from_slice(&[0x20, 0x01, 0x0d, 0xb8]);
         six[15] = 2;

@@ -1,9 +1,14 @@
-//! Services as elements of flat nftables maps: a change costs a few elements, however many services there are.
+//! Rule planning for nftables. Services become elements of flat maps, so a change touches only a few elements,
+//! regardless of the number of Services.
 //!
-//! `structure` holds the fixed rules, `rules` compiles a service, `book` knows what services share, `diff` compares with a
-//! kernel. Laws: executing `diff(observed, desired)` makes the kernel hold `desired`, then `diff` is empty; the ops of a
-//! change lead to the same as a `diff` would; a change writes O(changed endpoints) elements; after every single
-//! transaction a packet finds either the old or the new endpoint, never none.
+//! [`Structure`] holds the fixed rules, [`Rules`] holds one compiled Service, [`SharedResources`] tracks what Services
+//! share and [`diff`] compares the result with the kernel.
+//!
+//! Invariants:
+//! - After `diff(observed, desired)` is executed, the kernel contains `desired` and a further `diff` is empty.
+//! - An incremental update produces the same kernel state as a `diff`.
+//! - A change writes O(changed endpoints) elements.
+//! - After every transaction, a packet finds either the old or the new endpoint, never neither.
 
 pub mod book;
 pub mod class;
@@ -32,7 +37,7 @@ use fairlead_proto::view::ServiceView;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// nftables, with a table of our own in each family.
+/// The nftables data plane, which uses a dedicated table in each address family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NftablesPlane;
 
@@ -96,24 +101,24 @@ impl Plane for NftablesPlane {
     }
 }
 
-/// What a kernel holds of ours.
+/// Fairlead's nftables objects as read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// Our tables.
+    /// Fairlead's table in each family.
     pub tables: BTreeMap<Family, Table>,
 }
 
-/// One family's table.
+/// The contents of one family's table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Table {
-    /// Sets, chains and rules.
+    /// The set declarations, chains and rules.
     pub structure: Structure,
-    /// Elements of our sets.
+    /// The elements of the sets and maps.
     pub elements: Elements,
 }
 
 impl Observed {
-    /// Does to it what executing the ops does to a kernel.
+    /// Updates the state as if the kernel had executed `ops`.
     pub fn replay(&mut self, ops: &[Op]) {
         for op in ops {
             self.one(op);
@@ -160,7 +165,7 @@ impl Observed {
         self.tables.entry(family).or_default()
     }
 
-    /// As text, in `nft`'s words.
+    /// Renders the tables in `nft` syntax.
     #[must_use]
     pub fn render(&self) -> String {
         let mut text = String::new();

@@ -1,4 +1,4 @@
-//! One step of a kernel's nftables, and how it is shown.
+//! Kernel operations for nftables, and their text representation.
 
 use crate::plan::Family;
 use crate::plan::flows::Flows;
@@ -8,106 +8,113 @@ use std::collections::btree_map::Entry;
 use std::fmt;
 use std::net::SocketAddr;
 
-/// One step. A kernel executes, in this order: what makes structure, in one transaction; elements, but for what is removed
-/// last; what is removed last; what removes structure; clients and flows to forget.
+/// One nftables operation.
+///
+/// A batch is executed in phases:
+/// 1. Create and update the structure, in one transaction.
+/// 2. Write and remove elements, except for the removals of the next phase.
+/// 3. Remove elements from the sets for which [`Set::is_removed_last`] holds.
+/// 4. Delete unused structure.
+/// 5. Delete session affinity and conntrack entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// Make the family's table.
+    /// Creates the family's table.
     Table {
-        /// Family.
+        /// The address family.
         family: Family,
     },
-    /// Remove the family's table with all in it.
+    /// Deletes the family's table and all of its contents.
     DropTable {
-        /// Family.
+        /// The address family.
         family: Family,
     },
-    /// Make a set or a map.
+    /// Creates a set or map.
     Declare {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Its name.
+        /// The name of the set or map.
         name: String,
-        /// Its type and flags.
+        /// Its type and flags, in `nft` syntax.
         lines: Vec<String>,
     },
-    /// Remove a set or a map.
+    /// Deletes a set or map.
     Undeclare {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Its name.
+        /// The name of the set or map.
         name: String,
     },
-    /// Make the chain if need be; exactly these rules are in it.
+    /// Creates the chain if necessary and replaces its rules.
     Chain {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Its name.
+        /// The chain's name.
         name: String,
-        /// Its hook, if it has one, and its rules.
+        /// The hook declaration, for a base chain, followed by the rules.
         lines: Vec<String>,
     },
-    /// Remove a chain.
+    /// Deletes a chain.
     DropChain {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Its name.
+        /// The chain's name.
         name: String,
     },
-    /// A class is drawn by a chain.
+    /// Adds an element to the `picks` verdict map, which sends a class to its endpoint selection chain.
     Pick {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// The class's number.
+        /// The class number.
         class: u16,
-        /// The chain.
+        /// The name of the class's chain.
         chain: String,
     },
-    /// A class is drawn no more.
+    /// Removes a class from the `picks` verdict map.
     Unpick {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// The class's number.
+        /// The class number.
         class: u16,
     },
-    /// Write an element.
+    /// Adds or replaces an element.
     Put {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Where.
+        /// The set or map to change.
         set: Set,
-        /// Its key.
+        /// The element's key.
         key: Bytes,
-        /// Its data.
+        /// The element's data; empty for a set.
         data: Bytes,
-        /// There is one of this key.
+        /// Whether an element with this key already exists.
         replaces: bool,
     },
-    /// Remove an element.
+    /// Removes an element.
     Remove {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Where.
+        /// The set or map to change.
         set: Set,
-        /// Its key.
+        /// The element's key.
         key: Bytes,
     },
-    /// Forget the clients that stay with an endpoint of a pool.
+    /// Deletes the session affinity entries that point to one endpoint of a pool.
     Purge {
-        /// Family.
+        /// The address family.
         family: Family,
-        /// Affinity time-out, seconds.
+        /// The session affinity timeout in seconds, which identifies the maps.
         seconds: u32,
-        /// The pool.
+        /// The pool's ID.
         pool: u32,
-        /// The endpoint.
+        /// The endpoint that left the pool.
         endpoint: SocketAddr,
     },
-    /// Forget flows.
+    /// Deletes the selected conntrack entries.
     Forget(Flows),
 }
 
-/// Makes one op of several on the same element: a kernel executes a batch by kind, not in the order in which services ask.
+/// Merges all operations on the same element into at most one. This is necessary because a batch is executed by kind of
+/// operation, not in the order in which it was generated.
 #[must_use]
 pub fn coalesce(ops: Vec<Op>) -> Vec<Op> {
     let mut merged: Vec<Option<Op>> = Vec::with_capacity(ops.len());
@@ -131,7 +138,8 @@ pub fn coalesce(ops: Vec<Op>) -> Vec<Op> {
     merged.into_iter().flatten().collect()
 }
 
-/// What an op and a later one on the same element amount to. `None` before: the element was made and removed again.
+/// Returns the net effect of two consecutive operations on one element. `None`, as `earlier` or as the result, means
+/// that the element was added and removed again.
 fn after(was: Option<Op>, op: Op) -> Option<Op> {
     match (was, op) {
         (Some(Op::Remove { .. }), Op::Put { family, set, key, data, .. }) => {
@@ -145,7 +153,7 @@ fn after(was: Option<Op>, op: Op) -> Option<Op> {
     }
 }
 
-/// An element in `nft`'s words.
+/// Renders an element in `nft` syntax.
 #[must_use]
 pub fn element(family: Family, (set, key, data): (Set, &Bytes, &Bytes)) -> String {
     let mut parts = Parts { family, bytes: key, at: 0 };
@@ -179,7 +187,7 @@ pub fn element(family: Family, (set, key, data): (Set, &Bytes, &Bytes)) -> Strin
     }
 }
 
-/// Reads a key's parts in their order.
+/// Reads the fields of a key or value in order, and renders each in `nft` syntax.
 struct Parts<'a> {
     family: Family,
     bytes: &'a Bytes,
@@ -224,19 +232,19 @@ impl Parts<'_> {
 }
 
 impl fmt::Display for Op {
-    /// What was wrong, if this op repairs it.
+    /// Describes the drift that this operation repairs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Table { family } => write!(f, "table {} missing", family_name(*family)),
-            Self::DropTable { family } => write!(f, "table {} not wanted", family_name(*family)),
+            Self::DropTable { family } => write!(f, "unexpected table {}", family_name(*family)),
             Self::Declare { family, name, .. } => write!(f, "set {name} in {} missing", family_name(*family)),
-            Self::Undeclare { family, name } => write!(f, "set {name} in {} not wanted", family_name(*family)),
+            Self::Undeclare { family, name } => write!(f, "unexpected set {name} in {}", family_name(*family)),
             Self::Chain { family, name, .. } => {
                 write!(f, "chain {name} in {} missing or different", family_name(*family))
             }
-            Self::DropChain { family, name } => write!(f, "chain {name} in {} not wanted", family_name(*family)),
-            Self::Pick { family, chain, .. } => write!(f, "way to {chain} in {} missing", family_name(*family)),
-            Self::Unpick { family, class } => write!(f, "class {class} in {} not wanted", family_name(*family)),
+            Self::DropChain { family, name } => write!(f, "unexpected chain {name} in {}", family_name(*family)),
+            Self::Pick { family, chain, .. } => write!(f, "verdict map entry for chain {chain} in {} missing", family_name(*family)),
+            Self::Unpick { family, class } => write!(f, "unexpected verdict map entry for class {class} in {}", family_name(*family)),
             Self::Put { family, set, key, data, replaces } => {
                 let what = if *replaces { "different" } else { "missing" };
                 write!(
@@ -249,10 +257,10 @@ impl fmt::Display for Op {
             }
             Self::Remove { family, set, key } => {
                 let shown = element(*family, (*set, key, &Bytes::none()));
-                write!(f, "element not wanted in {} {}: {shown}", family_name(*family), set.name())
+                write!(f, "unexpected element in {} {}: {shown}", family_name(*family), set.name())
             }
             Self::Purge { pool, endpoint, .. } => {
-                write!(f, "clients of {endpoint} in pool {} may be stale", pool & POOL_MASK)
+                write!(f, "session affinity entries for {endpoint} in pool {} may be stale", pool & POOL_MASK)
             }
             Self::Forget(flows) => write!(f, "{flows}"),
         }

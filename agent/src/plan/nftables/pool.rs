@@ -1,26 +1,28 @@
-//! A pool: the endpoints behind frontends, one to a slot; the kernel draws a slot.
+//! Endpoint pools. A pool is an array of slots that each hold one endpoint, and the kernel selects a slot for every new
+//! connection.
 //!
-//! Law: [`evolve`] keeps every endpoint that stays in its slot and writes as few slots as it can, so that an endpoint that
-//! is replaced costs one slot however many there are.
+//! Invariant: [`reassign_slots`] leaves endpoints in their slots where possible and rewrites as few slots as it can, so
+//! replacing an endpoint costs one slot regardless of the pool's size.
 
 use crate::plan::service::Backend;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Endpoints, one to a slot.
+/// The endpoints behind one or more frontends, arranged in slots.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
-    /// Its number, unique in its table and not used again soon.
+    /// The pool's ID. It is unique within its table and is not reused soon after being freed.
     pub id: u32,
-    /// The endpoints; one with a greater weight has several.
+    /// The endpoint in each slot. An endpoint with a higher weight occupies more slots.
     pub slots: Vec<SocketAddr>,
 }
 
-/// Slots of a pool of unequal weights at most; finer shares are rounded, each endpoint keeps one at least.
+/// The approximate maximum number of slots in a weighted pool. Weights with a larger sum are scaled down and rounded,
+/// but every endpoint keeps at least one slot.
 pub const MOST_SHARES: u32 = 2_048;
 
-/// Each endpoint as often as its weight says.
+/// Returns slots in which each endpoint appears in proportion to its weight.
 #[must_use]
 pub fn shares(endpoints: &[Backend]) -> Vec<SocketAddr> {
     let total: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
@@ -33,18 +35,20 @@ pub fn shares(endpoints: &[Backend]) -> Vec<SocketAddr> {
     endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint.address, count(endpoint.weight))).collect()
 }
 
-/// Slots of a Maglev table: a prime, and IPVS' own size, however many endpoints there are.
+/// The size of a Maglev table, regardless of the number of endpoints. It is prime and the same as in IPVS.
 pub const MAGLEV_SLOTS: u32 = 4_093;
 
-/// The lookup table of Maglev hashing (Eisenbud et al., NSDI 2016, 3.4), the same on every node: each endpoint fills slots
-/// in an order of its own, as many in a round as its weight says, and an endpoint that comes or goes moves few others.
+/// Builds the Maglev lookup table (Eisenbud et al., NSDI 2016, section 3.4), which is identical on every node.
+///
+/// In each round, every endpoint fills a number of slots proportional to its weight, following its own permutation.
+/// Adding or removing an endpoint moves few of the other slots.
 #[must_use]
 pub fn maglev(endpoints: &[Backend]) -> Vec<SocketAddr> {
     let size = u64::from(MAGLEV_SLOTS);
     let mut table: Vec<Option<SocketAddr>> = vec![None; MAGLEV_SLOTS as usize];
     let mut left = table.len();
     let greatest = endpoints.iter().map(|endpoint| endpoint.weight).max().unwrap_or_default();
-    // Beyond the size of the table a round could fill it alone.
+    // Scale large weights down, or a single endpoint could fill the whole table in one round.
     let scale = greatest.div_ceil(MAGLEV_SLOTS / 16).max(1);
     let mut orders: Vec<Order> = endpoints.iter().map(|endpoint| Order::of(endpoint.address)).collect();
     while left > 0 && !endpoints.is_empty() {
@@ -62,7 +66,7 @@ pub fn maglev(endpoints: &[Backend]) -> Vec<SocketAddr> {
     table.into_iter().flatten().collect()
 }
 
-/// The order in which an endpoint fills slots: all of them, since the table's size is prime.
+/// The order in which an endpoint tries slots. It visits every slot, because the table size is prime.
 struct Order {
     offset: u64,
     skip: u64,
@@ -82,7 +86,7 @@ impl Order {
     }
 }
 
-/// FNV-1a with a final mix: cheap, and the same on every machine.
+/// Computes FNV-1a with a final mixing step. It is cheap and gives the same result on every machine.
 fn fnv(seed: u64, bytes: &[u8]) -> u64 {
     let start = 0xcbf2_9ce4_8422_2325_u64 ^ seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let hash = bytes.iter().fold(start, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
@@ -90,7 +94,7 @@ fn fnv(seed: u64, bytes: &[u8]) -> u64 {
     mixed ^ (mixed >> 33)
 }
 
-/// The slots of new endpoints, as close to the old slots as can be.
+/// Arranges the `desired` endpoints in slots so that as few as possible differ from `old`.
 #[must_use]
 pub fn evolve(old: &[SocketAddr], wanted: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut missing: BTreeMap<SocketAddr, usize> = BTreeMap::new();
@@ -112,7 +116,7 @@ pub fn evolve(old: &[SocketAddr], wanted: &[SocketAddr]) -> Vec<SocketAddr> {
         }
     }
     slots.extend(new.map(Some));
-    // What is still empty is filled from the end.
+    // Fill the remaining gaps with endpoints moved from the end.
     let mut filled = Vec::with_capacity(wanted.len());
     while let Some(slot) = slots.get(filled.len()).copied() {
         match slot {
@@ -133,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_replaced_endpoint_takes_its_slot() {
+    fn replacement_reuses_freed_slot() {
         assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[1, 3, 4])), endpoints(&[1, 4, 3]));
         assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[2, 3])), endpoints(&[3, 2]));
         assert_eq!(evolve(&endpoints(&[1, 2, 3]), &endpoints(&[1, 2])), endpoints(&[1, 2]));
@@ -142,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_weights_and_bounded() {
+    fn weighted_slots_are_proportional_and_bounded() {
         assert_eq!(shares(&backends(&[1, 1])), endpoints(&[0, 1]));
         assert_eq!(shares(&backends(&[1, 3])), endpoints(&[0, 1, 1, 1]));
         assert_eq!(shares(&[]), []);
         let count = |slots: &[SocketAddr], n: u8| slots.iter().filter(|one| **one == endpoints(&[n])[0]).count();
         let rounded = shares(&backends(&[1, 999_983, 500_000]));
         assert!(rounded.len() <= 2_050, "{}", rounded.len());
-        assert_eq!(count(&rounded, 0), 1, "the least keeps one");
+        assert_eq!(count(&rounded, 0), 1, "the lowest weight keeps one slot");
         assert!((1_360..1_370).contains(&count(&rounded, 1)), "{}", count(&rounded, 1));
     }
 
@@ -159,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_maglev_table_is_full_fair_and_moves_few() {
+    fn maglev_table_is_full_balanced_and_stable() {
         assert_eq!(maglev(&[]), []);
         let ten = maglev(&backends(&[1; 10]));
         assert_eq!(ten.len(), 4_093);
@@ -172,7 +176,7 @@ mod tests {
         }
         let nine = maglev(&backends(&[1; 9]));
         let moved = ten.iter().zip(&nine).filter(|(old, new)| old != new).count();
-        assert!((400..700).contains(&moved), "{moved} of 4093 moved when one of ten went");
+        assert!((400..700).contains(&moved), "{moved} of 4093 slots changed when one of ten endpoints was removed");
         let heavy = maglev(&backends(&[3, 1]));
         assert!((3_060..3_080).contains(&count(&heavy, 0)), "{}", count(&heavy, 0));
         let extreme = maglev(&backends(&[1_000, 1]));
@@ -181,7 +185,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_hold_what_is_wanted_and_few_are_written(
+        fn reassignment_is_complete_and_rewrites_few_slots(
             old in proptest::collection::vec(0..12_u8, 0..12),
             wanted in proptest::collection::vec(0..12_u8, 0..12),
         ) {
@@ -198,7 +202,7 @@ mod tests {
                     None => new += 1,
                 }
             }
-            prop_assert!(written <= new + gone.len(), "{written} slots for {new} new and {} gone", gone.len());
+            prop_assert!(written <= new + gone.len(), "{written} slots written for {new} added and {} removed endpoints", gone.len());
             prop_assert_eq!(evolve(&slots, &wanted), slots);
         }
     }

@@ -1,5 +1,6 @@
-//! One service as elements of the sets and maps: whom each kind of traffic reaches, who is masqueraded, what is refused.
-//! Which endpoints there are to choose from is decided in `plan::service`; the fixed rules in `structure` read the maps.
+//! Compiles one Service into the set and map elements that control load balancing, masquerading and rejection.
+//!
+//! The endpoints have already been selected in the [`PortPlan`]. The fixed rules of the table look up these elements.
 
 use crate::plan::nftables::class::{Class, Classes};
 use crate::plan::nftables::pool::{Pool, evolve, maglev, shares};
@@ -13,45 +14,45 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Elements of a service in one family, by set and key.
+/// The set and map elements of one family, as (set, key) → data.
 pub type Elements = BTreeMap<(Set, Bytes), Bytes>;
 
-/// A port of a service with the pools that carry it.
+/// A Service port and its endpoint pools.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Port {
-    /// What is asked.
+    /// The plan that the pools were built from.
     pub plan: PortPlan,
-    /// Endpoints of traffic that may go anywhere.
+    /// The pool for traffic under the `Cluster` policy.
     pub cluster: Option<Pool>,
-    /// Endpoints on this node.
+    /// The pool of this node's endpoints, for traffic under the `Local` policy.
     pub local: Option<Pool>,
 }
 
-/// A service's ports, by family.
+/// The compiled ports of one Service, by address family.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rules {
-    /// IPv4.
+    /// The IPv4 ports.
     pub v4: Vec<Port>,
-    /// IPv6.
+    /// The IPv6 ports.
     pub v6: Vec<Port>,
 }
 
-/// The same as they are kept: encoded, at a tenth of their size, since a node keeps those of all services and looks at few.
+/// [`Rules`] encoded to about a tenth of their size. A node stores the rules of every Service but rarely reads them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packed(Box<[u8]>);
 
 impl Packed {
-    /// Out of what is kept.
+    /// Decodes the rules.
     #[must_use]
     pub fn unpack(&self) -> Rules {
-        // INVARIANT: what is encoded here were rules.
+        // Cannot fail: the bytes are always an encoded `Rules`.
         postcard::from_bytes(&self.0).unwrap_or_default()
     }
 }
 
 impl From<&Rules> for Packed {
     fn from(rules: &Rules) -> Self {
-        // Nothing in them can't be encoded.
+        // Cannot fail: every field of `Rules` is serializable.
         Self(postcard::to_allocvec(rules).unwrap_or_default().into_boxed_slice())
     }
 }
@@ -62,8 +63,8 @@ impl fmt::Debug for Packed {
     }
 }
 
-/// Numbers of pools in use, and the next to give. A number given back is not given again before all others were: a packet
-/// that read it just before must not find another service's endpoints.
+/// Allocates pool IDs in rotation, so that a freed ID is reused as late as possible. A packet that read the ID just
+/// before it was freed must not find another Service's endpoints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Numbers {
     used: std::collections::BTreeSet<u32>,
@@ -71,7 +72,7 @@ pub struct Numbers {
 }
 
 impl Numbers {
-    /// A free one; `None` if there is none left.
+    /// Allocates a free ID, or returns `None` if all are in use.
     pub fn give(&mut self) -> Option<u32> {
         if self.used.len() >= POOL_MASK as usize {
             return None;
@@ -84,24 +85,24 @@ impl Numbers {
         }
     }
 
-    /// Goes on behind a number.
+    /// Makes allocation continue after `id`, unless it is already past it.
     pub fn go_past(&mut self, id: u32) {
         self.last = self.last.max(id.min(POOL_MASK));
     }
 
-    /// Takes one that the kernel already knows; `false` if it is taken.
+    /// Reserves an ID that is in use in the kernel. Returns `false` if it is invalid or already reserved.
     pub fn take(&mut self, id: u32) -> bool {
         id != 0 && id <= POOL_MASK && self.used.insert(id)
     }
 
-    /// Gives one back.
+    /// Releases `id` for later reuse.
     pub fn free(&mut self, id: u32) {
         self.used.remove(&id);
     }
 }
 
 impl Rules {
-    /// Compiles one service, keeping pools and slots of its former self.
+    /// Compiles one Service, reusing the pool IDs and slot positions of its `old` rules.
     #[must_use]
     pub fn compile(
         view: &ServiceView,
@@ -117,7 +118,7 @@ impl Rules {
         Self { v4: of(Family::V4), v6: of(Family::V6) }
     }
 
-    /// Of one family.
+    /// Returns the ports of `family`.
     #[must_use]
     pub fn family(&self, family: Family) -> &[Port] {
         match family {
@@ -126,7 +127,7 @@ impl Rules {
         }
     }
 
-    /// Of one family.
+    /// Returns the ports of `family` for modification.
     pub fn family_mut(&mut self, family: Family) -> &mut Vec<Port> {
         match family {
             Family::V4 => &mut self.v4,
@@ -134,23 +135,23 @@ impl Rules {
         }
     }
 
-    /// Nothing at all.
+    /// Returns `true` if the Service has no ports in either family.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.v4.is_empty() && self.v6.is_empty()
     }
 
-    /// Every pool.
+    /// Returns the pools of both families.
     pub fn pools(&self) -> impl Iterator<Item = &Pool> {
         self.v4.iter().chain(&self.v6).flat_map(|port| port.cluster.iter().chain(&port.local))
     }
 
-    /// Every pool.
+    /// Returns the pools of both families for modification.
     pub fn pools_mut(&mut self) -> impl Iterator<Item = &mut Pool> {
         self.v4.iter_mut().chain(&mut self.v6).flat_map(|port| port.cluster.iter_mut().chain(&mut port.local))
     }
 
-    /// Its elements.
+    /// Returns the Service's set and map elements in `family`.
     #[must_use]
     pub fn elements(&self, family: Family, (facts, classes): (&NodeFacts, &Classes)) -> Elements {
         let mut elements = Elements::new();
@@ -160,7 +161,7 @@ impl Rules {
         elements
     }
 
-    /// Classes that its pools need.
+    /// Returns the class of each pool in `family`.
     pub fn classes(&self, family: Family) -> impl Iterator<Item = Class> {
         self.family(family).iter().flat_map(Port::classes)
     }
@@ -168,7 +169,7 @@ impl Rules {
 
 impl Port {
     fn place(plan: PortPlan, before: &[Self], numbers: &mut Numbers) -> Self {
-        // With another affinity it is another pool: clients remembered for the old one say nothing of the new.
+        // A different affinity setting needs a new pool: the affinity entries of the old pool do not apply to it.
         let same = |port: &&Self| {
             let key = |plan: &PortPlan| (plan.name.clone(), plan.protocol, plan.affinity_seconds);
             key(&port.plan) == key(&plan)
@@ -247,7 +248,7 @@ impl Port {
         }
     }
 
-    /// A frontend that is meant for traffic from outside.
+    /// Adds the elements of an external IP, load-balancer IP or NodePort.
     fn outside(&self, key: &Bytes, door: &Door, elements: &mut Elements) {
         let mut put = |set, data| elements.insert((set, key.clone()), data);
         if let Some(pool) = &self.cluster {
@@ -268,7 +269,9 @@ impl Port {
         };
     }
 
-    /// No endpoint anywhere is refused loudly; one that policy keeps away is not ours to refuse: another path may serve.
+    /// Returns the set for a frontend with no eligible endpoint. Traffic is rejected if the Service has no endpoints at
+    /// all. If only the `Local` policy excludes them, it is dropped instead, because a retry may reach a node that has
+    /// one.
     fn refusal(&self, local: bool, door: &Door) -> Set {
         if local && self.plan.has_endpoints { door.dropped } else { door.rejected }
     }
@@ -278,7 +281,7 @@ impl Port {
         let node = ranges.iter().any(|net| facts.node_ips.iter().any(|ip| net.contains(ip)));
         for ip in &self.plan.load_balancer_ips {
             let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
-            // A node that is admitted may ask with the load balancer's own address as its source.
+            // If the node is an allowed source, its own connections may have the load-balancer IP as their source.
             let own = node.then(|| IpNet::from(*ip));
             for net in ranges.iter().copied().chain(own) {
                 elements.insert((Set::Ranges(net.prefix_len()), key.from_net(net)), Bytes::none());
@@ -295,13 +298,14 @@ impl Port {
     }
 }
 
-/// A place in a Maglev table means something: slots are not free to choose.
+/// Returns `true` if the port uses Maglev hashing. The table then dictates the slot positions, so they must not be
+/// rearranged.
 #[must_use]
 pub fn is_maglev(plan: &PortPlan) -> bool {
     plan.scheduler == Some(Scheduler::Maglev)
 }
 
-/// The sets that a kind of frontend is in.
+/// The sets and maps for one kind of frontend: an address and port, or a NodePort.
 struct Door {
     anyone: Set,
     outside: Set,

@@ -1,6 +1,7 @@
-//! Rules of our tables, read: the words that `structure` writes, and no others. Not a parser of nftables.
+//! Parses the rules that Fairlead generates, for the packet tracer. This is not a general nftables parser.
 //!
-//! INVARIANT: a rule with a word that isn't ours is no sentence at all, so that nobody mistakes a part for the whole.
+//! Invariant: a rule with any unrecognized token is rejected as a whole, so a partial parse is never mistaken for the
+//! full rule.
 
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
@@ -9,99 +10,99 @@ use crate::plan::service::Protocol;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// A part of a key.
+/// One field of a lookup key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Field {
-    /// Source address.
+    /// The source address.
     Source,
-    /// Its network of this mask.
+    /// The source address ANDed with this netmask.
     SourceUnder(IpAddr),
     /// The last 12 bytes of an IPv6 source address.
     SourceTail,
-    /// Destination address.
+    /// The current destination address.
     Destination,
-    /// Destination address before rewriting.
+    /// The original destination address, before DNAT.
     FirstDestination,
-    /// Transport protocol.
+    /// The transport protocol.
     Protocol,
-    /// Destination port.
+    /// The current destination port.
     Port,
-    /// Destination port before rewriting.
+    /// The original destination port, before DNAT.
     FirstPort,
-    /// The scratch word under this mask.
+    /// The pool tag in `meta priority`, ANDed with this mask.
     Word(u32),
-    /// A random number below this one.
+    /// A random number below this modulus (`numgen random`).
     Draw(u32),
-    /// A hash of the source below a number, with a seed.
+    /// A hash of the source address (`jhash`), as (modulus, seed).
     Hash(u32, u32),
 }
 
-/// Where a rule sends a packet.
+/// A statement that ends the evaluation of a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// To a chain and back.
+    /// Evaluates a chain and then returns to this one.
     Jump(String),
-    /// To a chain, not back.
+    /// Continues in a chain without returning to this one.
     Goto(String),
-    /// Back.
+    /// Returns to the calling chain.
     Return,
-    /// Through this hook.
+    /// Accepts the packet in this base chain.
     Accept,
-    /// Nowhere.
+    /// Drops the packet silently.
     Drop,
-    /// Refused.
+    /// Rejects the packet with a TCP reset or an ICMP error.
     Reject,
-    /// Through, with the node's address as its source.
+    /// Accepts the packet and replaces its source with the node's address.
     Masquerade,
 }
 
-/// A match or an act of a rule.
+/// A match or an action within a rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Phrase {
-    /// The connection is in (or not in) a state.
+    /// Matches a conntrack state; negated if the flag is `true`.
     State(String, bool),
-    /// Its destination was rewritten.
+    /// Matches if the destination was translated (`ct status dnat`).
     Rewritten,
-    /// The conntrack mark has the bit of Service connections, or has not.
+    /// Matches if the conntrack mark has [`SERVICE_FLOW_MARK`]; negated if the flag is `true`.
     ServiceFlow(bool),
-    /// The conntrack mark gets that bit.
+    /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
     MarkServiceFlow,
-    /// The packet enters by an interface, and with `true` also leaves by it.
+    /// Matches the incoming interface. If the flag is `true`, the packet must also leave through it.
     Interface(bool),
-    /// The scratch word has a class.
+    /// Matches if the pool tag in `meta priority` has a class number.
     HasClass,
-    /// The source (or destination) is an address of the node, or is not.
+    /// Matches if the address belongs to the node; negated if the flag is `true`.
     Local(Side, bool),
-    /// It is in a network, or is not.
+    /// Matches if the address is in the network; negated if the flag is `true`.
     Net(Side, IpNet, bool),
-    /// It has this protocol.
+    /// Matches the transport protocol.
     Is(Protocol),
-    /// A set has the key.
+    /// Matches if the named set contains the key.
     In(Vec<Field>, String),
-    /// The scratch word becomes what a map has.
+    /// Looks the key up in the named map and stores the result in `meta priority`.
     Load(Vec<Field>, String),
-    /// The scratch word becomes empty.
+    /// Clears `meta priority`.
     Clear,
-    /// A map of chains has the key.
+    /// Looks the key up in the named verdict map and continues in the resulting chain.
     Pick(Vec<Field>, String),
-    /// The destination becomes what a map has.
+    /// Looks the key up in the named map and translates the destination to the result.
     Rewrite(Vec<Field>, String),
-    /// A client is remembered in a map.
+    /// Records the client in the named session affinity map.
     Remember(String),
-    /// The rule ends.
+    /// Ends the rule with a verdict.
     Verdict(Verdict),
 }
 
-/// End of a packet's way.
+/// Selects one of a packet's two addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
-    /// Where it comes from.
+    /// The source address (`saddr`).
     Source,
-    /// Where it goes.
+    /// The destination address (`daddr`).
     Destination,
 }
 
-/// A rule's phrases; `None`: it isn't one that we write.
+/// Parses a rule into statements. Returns `None` if it uses syntax that Fairlead never generates.
 #[must_use]
 pub fn read(family: Family, rule: &str) -> Option<Vec<Phrase>> {
     let words = words(rule);
@@ -114,7 +115,7 @@ pub fn read(family: Family, rule: &str) -> Option<Vec<Phrase>> {
     Some(phrases)
 }
 
-/// Words; a colon behind a map's name is one.
+/// Splits a rule at whitespace. A colon that follows a map name becomes a separate token.
 fn words(rule: &str) -> Vec<&str> {
     let split = |word: &'_ str| -> bool { word.starts_with('@') && word.contains(':') };
     let mut words = Vec::new();
@@ -197,7 +198,7 @@ fn verdict<'a, 'b>(words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
     Some((Phrase::Verdict(verdict), rest))
 }
 
-/// A key, and what it is compared with.
+/// Parses a key followed by a comparison, a set lookup or a verdict map lookup.
 fn compared<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Phrase, Rest<'a, 'b>)> {
     let (key, rest) = key(family, words)?;
     let (negated, rest) = match rest {
@@ -225,7 +226,7 @@ fn protocol(text: &str) -> Option<Protocol> {
     [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|protocol| protocol.name() == text)
 }
 
-/// `KEY map @MAP`.
+/// Parses `KEY map @MAP`.
 fn mapped<'a, 'b>(family: Family, words: Rest<'a, 'b>) -> Option<(Vec<Field>, String, Rest<'a, 'b>)> {
     let (key, rest) = key(family, words)?;
     match rest {
@@ -277,7 +278,7 @@ mod tests {
     use crate::plan::nftables::structure::{Needs, structure};
     use std::collections::BTreeSet;
 
-    /// One of everything that `structure` can write.
+    /// Returns examples of the kinds of rule that Fairlead generates.
     fn everything(family: Family) -> Vec<String> {
         let plain = Class { protocol: Protocol::Sctp, slots: 3, maglev: false, affinity: None };
         let classes = [plain, Class { affinity: Some(90), ..plain }, Class { maglev: true, ..plain }];
@@ -309,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn every_rule_that_is_written_can_be_read() {
+    fn parses_every_generated_rule() {
         for family in Family::ALL {
             let rules = everything(family);
             assert!(rules.len() > 80, "{}", rules.len());
@@ -320,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_says_more_is_no_sentence() {
+    fn rejects_rules_with_unsupported_syntax() {
         for rule in [
             "counter packets 0 bytes 0 drop",
             "ip daddr @cluster-ips counter goto reject-it",
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_what_they_say() {
+    fn parses_rules_into_expected_statements() {
         let drawn = "meta l4proto tcp dnat ip to meta priority & f:ffff . numgen random mod 3 map @endpoints-tcp";
         assert_eq!(
             read(Family::V4, drawn).unwrap(),

@@ -1,6 +1,7 @@
-//! The sets and maps of a table, their names and types, and how keys and data are laid out in the kernel.
+//! The sets and maps of an nftables table: their names, their types, and the kernel's binary layout of keys and data.
 //!
-//! A key is its parts, each padded to four bytes: addresses and ports in network order, numbers in the host's.
+//! A key is a concatenation of fields, each padded to a multiple of four bytes. Addresses and ports are in network byte
+//! order, and other numbers in host byte order.
 
 use crate::plan::Family;
 use crate::plan::service::Protocol;
@@ -8,62 +9,65 @@ use ipnet::IpNet;
 use smallvec::SmallVec;
 use std::net::{IpAddr, SocketAddr};
 
-/// Bits of a pool's word that are its id; the others are its class.
+/// The bits of a pool tag that hold the pool ID. The remaining bits hold the class number.
 pub const POOL_MASK: u32 = 0x000f_ffff;
-/// Where the class begins.
+/// The bit offset of the class number in a pool tag.
 pub const CLASS_SHIFT: u32 = 20;
-/// Greatest class; class 0 is none.
+/// The highest class number. Number 0 means no class.
 pub const MOST_CLASSES: u16 = 0xfff;
 
-/// A set or a map of one family's table.
+/// A set or map in one family's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Set {
-    /// (pool, slot) → endpoint, for pools of a protocol.
+    /// Maps (pool, slot) to an endpoint, for the pools of one protocol.
     Endpoints(Protocol),
-    /// Pool → class and pool.
+    /// Maps a pool ID to its pool tag, which combines the class number and the ID.
     Pools,
-    /// Pools whose clients stay with their endpoint for so many seconds.
+    /// The pools that have session affinity with this timeout, in seconds.
     Sticky(u32),
-    /// (endpoint, endpoint): a pod that reaches itself.
+    /// (endpoint address, endpoint address) pairs, which match a pod that reaches itself through a Service.
     Hairpins,
-    /// Addresses of which only the served ports exist.
+    /// ClusterIPs. Traffic to ports that are not served is rejected.
     ClusterIps,
-    /// (address, protocol, port) from outside that is masqueraded.
+    /// External (address, protocol, port) frontends whose clients are all masqueraded.
     Masqueraded,
-    /// The same for NodePorts: (protocol, port).
+    /// Like [`Set::Masqueraded`], for NodePorts. NodePort keys are (protocol, port).
     MasqueradedNodePorts,
-    /// (address, protocol, port) that stays on this node: masqueraded if the node itself asks.
+    /// External (address, protocol, port) frontends with the `Local` traffic policy. Only the node's own connections to
+    /// them are masqueraded.
     LocalPolicy,
-    /// The same for NodePorts.
+    /// Like [`Set::LocalPolicy`], for NodePorts.
     LocalPolicyNodePorts,
-    /// (address, protocol, port, source network) that source ranges admit, by prefix length.
+    /// The allowed (address, protocol, port, source network) tuples whose source range has this prefix length.
     Ranges(u8),
-    /// The same for NodePorts.
+    /// Like [`Set::Ranges`], for NodePorts.
     NodePortRanges(u8),
-    /// (address, protocol, port) that only some sources may reach.
+    /// (address, protocol, port) frontends that are restricted to source ranges.
     Guarded,
-    /// The same for NodePorts.
+    /// Like [`Set::Guarded`], for NodePorts.
     GuardedNodePorts,
-    /// (address, protocol, port) → pool.
+    /// Maps (address, protocol, port) to a pool ID.
     Frontends,
-    /// (protocol, port) → pool.
+    /// Maps a NodePort's (protocol, port) to a pool ID.
     NodePorts,
-    /// (address, protocol, port) → pool for sources outside of the cluster.
+    /// Maps (address, protocol, port) to the ID of the node-local pool, for clients outside the cluster.
     Outside,
-    /// (protocol, port) → pool for sources outside of the cluster.
+    /// Like [`Set::Outside`], for NodePorts.
     OutsideNodePorts,
-    /// (address, protocol, port) without an endpoint.
+    /// (address, protocol, port) frontends without endpoints. Their traffic is rejected.
     Rejected,
-    /// The same for NodePorts.
+    /// Like [`Set::Rejected`], for NodePorts.
     RejectedNodePorts,
-    /// (address, protocol, port) whose policy finds no endpoint here.
+    /// (address, protocol, port) frontends with the `Local` policy and no endpoint on this node. Their traffic is
+    /// dropped.
     Dropped,
-    /// The same for NodePorts.
+    /// Like [`Set::Dropped`], for NodePorts.
     DroppedNodePorts,
 }
 
 impl Set {
-    /// Those that are there from the beginning, in the order in which elements are added: what attracts traffic last.
+    /// The sets and maps that every table has, in the order in which elements are added: those that direct traffic to a
+    /// pool come after the pool's own.
     pub const FIXED: [Self; 20] = [
         Self::Endpoints(Protocol::Tcp),
         Self::Endpoints(Protocol::Udp),
@@ -87,7 +91,7 @@ impl Set {
         Self::DroppedNodePorts,
     ];
 
-    /// Its name in the kernel.
+    /// Returns the set's name in the kernel.
     #[must_use]
     pub fn name(self) -> String {
         let fixed = match self {
@@ -118,7 +122,7 @@ impl Set {
         fixed.to_owned()
     }
 
-    /// By its name.
+    /// Returns the set that has `name`, if any.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         let number = |prefix: &str| name.strip_prefix(prefix).and_then(|rest| rest.parse::<u32>().ok());
@@ -130,7 +134,7 @@ impl Set {
             .or_else(|| length("node-port-ranges-").map(Self::NodePortRanges))
     }
 
-    /// True if its elements have data.
+    /// Returns `true` if this is a map, whose elements have data.
     #[must_use]
     pub fn is_map(self) -> bool {
         matches!(
@@ -144,19 +148,21 @@ impl Set {
         )
     }
 
-    /// What carries traffic outlives what attracts it: these are removed in a transaction of their own, after the others.
+    /// Returns `true` if this set's elements are removed in a separate, later transaction. Pools must outlive the
+    /// frontends that direct traffic to them.
     #[must_use]
     pub fn is_removed_last(self) -> bool {
         matches!(self, Self::Endpoints(_) | Self::Pools | Self::Hairpins)
     }
 
-    /// Its type, as `nft` lists it.
+    /// Returns the set's type declaration, as `nft` lists it.
     #[must_use]
     pub fn declaration(self, family: Family) -> Vec<String> {
         let address = address_type(family);
         let frontend = format!("{address} . inet_proto . inet_service");
         let kind = match self {
-            // One a protocol: `nft` 1.0.6 takes a rule with a map of `th dport`s only in the transaction that makes the map.
+            // One map per protocol: `nft` 1.0.6 accepts a rule that uses a `th dport` map only in the transaction that
+            // creates the map.
             Self::Endpoints(protocol) => format!(
                 "typeof meta priority . numgen random mod 65536 : {} daddr . {} dport",
                 family_name(family),
@@ -183,7 +189,7 @@ impl Set {
     }
 }
 
-/// A family as `nft` calls it.
+/// Returns the `nft` name of `family`.
 #[must_use]
 pub fn family_name(family: Family) -> &'static str {
     match family {
@@ -192,7 +198,7 @@ pub fn family_name(family: Family) -> &'static str {
     }
 }
 
-/// The type of an address.
+/// Returns the `nft` data type of the addresses in `family`.
 #[must_use]
 pub fn address_type(family: Family) -> &'static str {
     match family {
@@ -201,7 +207,7 @@ pub fn address_type(family: Family) -> &'static str {
     }
 }
 
-/// IANA's number of a protocol.
+/// Returns the IANA number of `protocol`.
 #[must_use]
 pub fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
@@ -211,28 +217,29 @@ pub fn protocol_number(protocol: Protocol) -> u8 {
     }
 }
 
-/// Key or data of an element, as the kernel has it. Those of IPv4 need no allocation.
+/// An element's key or data in the kernel's binary layout. Values of up to 16 bytes, which covers IPv4, are stored
+/// inline.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Bytes(SmallVec<[u8; 16]>);
 
 impl Clone for Bytes {
     fn clone(&self) -> Self {
-        // The derived one copies byte by byte.
+        // A derived `Clone` would copy byte by byte.
         Self::copy(&self.0)
     }
 }
 
 impl Bytes {
-    /// Nothing: the data of an element that has none.
+    /// The empty value, used as the data of set elements.
     pub const NONE: Self = Self(SmallVec::new_const());
 
-    /// [`Bytes::NONE`].
+    /// Returns [`Bytes::NONE`].
     #[must_use]
     pub fn none() -> Self {
         Self::default()
     }
 
-    /// As read from the kernel.
+    /// Copies bytes read from the kernel and pads them to a multiple of four.
     #[must_use]
     pub fn read(bytes: &[u8]) -> Self {
         let mut padded = Self::copy(bytes);
@@ -240,19 +247,19 @@ impl Bytes {
         padded
     }
 
-    /// A number.
+    /// Encodes a number in host byte order.
     #[must_use]
     pub fn number(value: u32) -> Self {
         Self::copy(&value.to_ne_bytes())
     }
 
-    /// (pool, slot).
+    /// Encodes a (pool, slot) key.
     #[must_use]
     pub fn slot(pool: u32, slot: u32) -> Self {
         Self::number(pool).and(&Self::number(slot))
     }
 
-    /// An address.
+    /// Encodes an IP address.
     #[must_use]
     pub fn address(address: IpAddr) -> Self {
         match address {
@@ -261,44 +268,44 @@ impl Bytes {
         }
     }
 
-    /// (protocol, port).
+    /// Encodes a (protocol, port) key.
     #[must_use]
     pub fn node_port(protocol: Protocol, port: u16) -> Self {
         Self::copy(&[protocol_number(protocol), 0, 0, 0]).and(&Self::port(port))
     }
 
-    /// (address, protocol, port).
+    /// Encodes an (address, protocol, port) key.
     #[must_use]
     pub fn frontend(address: IpAddr, protocol: Protocol, port: u16) -> Self {
         Self::address(address).and(&Self::node_port(protocol, port))
     }
 
-    /// (address, port).
+    /// Encodes an endpoint as (address, port).
     #[must_use]
     pub fn endpoint(endpoint: SocketAddr) -> Self {
         Self::address(endpoint.ip()).and(&Self::port(endpoint.port()))
     }
 
-    /// Followed by a network's address.
+    /// Returns a copy with the network address of `net` appended.
     #[must_use]
     pub fn from_net(&self, net: IpNet) -> Self {
         self.clone().and(&Self::address(net.network()))
     }
 
-    /// The bytes.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.0
     }
 
-    /// The number that begins at a byte.
+    /// Decodes the number at byte `offset`.
     #[must_use]
     pub fn number_at(&self, at: usize) -> Option<u32> {
         let bytes: [u8; 4] = self.0.get(at..at + 4)?.try_into().ok()?;
         Some(u32::from_ne_bytes(bytes))
     }
 
-    /// The endpoint that it is.
+    /// Decodes the value as an endpoint's address and port.
     #[must_use]
     pub fn to_endpoint(&self, family: Family) -> Option<SocketAddr> {
         let length = address_bytes(family);
@@ -306,7 +313,7 @@ impl Bytes {
         Some(SocketAddr::new(self.to_address(family, 0)?, u16::from_be_bytes([port[0], port[1]])))
     }
 
-    /// The address that begins at a byte.
+    /// Decodes the IP address at byte `offset`.
     #[must_use]
     pub fn to_address(&self, family: Family, at: usize) -> Option<IpAddr> {
         let bytes = self.0.get(at..at + address_bytes(family))?;
@@ -343,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_set_is_found_by_its_name() {
+    fn set_names_round_trip() {
         let all = Set::FIXED.into_iter().chain([Set::Sticky(10_800), Set::Ranges(24), Set::NodePortRanges(0)]);
         for set in all {
             assert_eq!(Set::named(&set.name()), Some(set));
@@ -353,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_padded_and_in_the_right_order_of_bytes() {
+    fn keys_use_kernel_padding_and_byte_order() {
         let key = Bytes::frontend("10.96.0.10".parse().unwrap(), Protocol::Tcp, 80);
         assert_eq!(key.as_slice(), [10, 96, 0, 10, 6, 0, 0, 0, 0, 80, 0, 0]);
         let endpoint: SocketAddr = "10.244.1.2:8080".parse().unwrap();

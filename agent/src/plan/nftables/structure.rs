@@ -1,10 +1,17 @@
-//! The fixed part of a table: sets, chains and rules, as `nft` lists them. Services are elements only; what grows with
-//! use is one chain a class, one rule an affinity time-out, and one a prefix length.
+//! The fixed part of an nftables table: its sets, chains and rules, in the form that `nft` lists them.
 //!
-//! How an endpoint is chosen (nat, prerouting and output): the frontend gives a pool, the pool gives a word (its class and
-//! itself), the class gives a chain, and the chain draws a slot: (pool, slot) gives the endpoint. The word travels in
-//! `meta priority`, the one scratch that lists cleanly; the packet mark is never written. It is put back right after.
-//! A packet that reads a pool's word before a change and its slot after it finds slot 0: the last rule of each chain.
+//! Services only add elements. The structure grows with the features in use: a chain per class, and sets and rules per
+//! affinity timeout and per source-range prefix length.
+//!
+//! The nat prerouting and output chains select an endpoint as follows:
+//! 1. The frontend maps to a pool ID.
+//! 2. The pool ID maps to a pool tag, which combines the class number and the ID.
+//! 3. The class number maps to a chain, which chooses a slot.
+//! 4. (pool, slot) maps to the endpoint.
+//!
+//! The tag is carried in `meta priority`, the only scratch field that `nft` lists cleanly, and is cleared right after
+//! the translation. The packet mark is never written. A packet that reads the tag before an update and its slot after
+//! it may find the slot gone, so the last rule of each class's chain falls back to slot 0.
 
 use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::nftables::class::Class;
@@ -16,45 +23,45 @@ use crate::plan::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Name of our tables.
+/// The name of Fairlead's table in each family.
 pub const TABLE: &str = "fairlead";
-/// Map of classes to chains.
+/// The name of the verdict map from class numbers to their chains.
 pub const PICKS: &str = "picks";
-/// Clients remembered at most, for each affinity time-out.
+/// The maximum number of session affinity entries for each distinct timeout.
 pub const MOST_CLIENTS: u32 = 262_144;
 
 /// The hook priorities of destination and source NAT.
 const DSTNAT: i32 = -100;
 const SRCNAT: i32 = 100;
 
-/// The same on every node, so that a client finds its endpoint by way of any of them.
+/// The hash seed for Maglev. It is the same on every node, so a client reaches the same endpoint through any of them.
 const MAGLEV_SEED: &str = "0xf41e4d";
 
-/// What services need beside elements.
+/// The features in use that require additional sets, chains or rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Needs {
-    /// Classes and their numbers.
+    /// The pool classes, by number.
     pub classes: BTreeMap<u16, Class>,
-    /// Affinity time-outs, seconds.
+    /// The session affinity timeouts, in seconds.
     pub affinities: BTreeSet<u32>,
-    /// Prefix lengths of source ranges.
+    /// The prefix lengths of the source ranges on load-balancer IPs.
     pub ranges: BTreeSet<u8>,
-    /// The same of NodePorts.
+    /// The prefix lengths of the source ranges on NodePorts.
     pub node_port_ranges: BTreeSet<u8>,
 }
 
-/// Sets and chains of a table, as lines in the syntax of `nft`.
+/// The sets and chains of a table, as lines in `nft` syntax.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Structure {
-    /// Sets and maps.
+    /// The declaration of each set and map.
     pub sets: BTreeMap<String, Vec<String>>,
-    /// Chains; of a base chain the first line is its hook.
+    /// The rules of each chain. The first line of a base chain is its hook declaration.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// Class → chain.
+    /// The elements of the [`PICKS`] verdict map: class number → chain name.
     pub picks: BTreeMap<u16, String>,
 }
 
-/// What a family's table should be.
+/// Returns the desired structure of the table for `family`.
 #[must_use]
 pub fn structure(family: Family, facts: &NodeFacts, needs: &Needs) -> Structure {
     let writer = Writer { family, facts, needs };
@@ -68,7 +75,7 @@ pub fn structure(family: Family, facts: &NodeFacts, needs: &Needs) -> Structure 
     structure
 }
 
-/// Ops that make a table with one of everything: for a kernel to be asked whether it would take it.
+/// Returns operations that create a table with one instance of each feature, to test whether the kernel supports them.
 #[must_use]
 pub fn sample(family: Family) -> Vec<Op> {
     let plain = Class { protocol: Protocol::Tcp, slots: 2, maglev: false, affinity: None };
@@ -87,7 +94,7 @@ pub fn sample(family: Family) -> Vec<Op> {
     ops
 }
 
-/// The first line of a base chain.
+/// Renders the hook declaration that is the first line of a base chain.
 #[must_use]
 pub fn hook_line(kind: &str, hook: &str, priority: i32, policy: &str) -> String {
     format!("type {kind} hook {hook} priority {priority}; policy {policy};")
@@ -98,7 +105,7 @@ fn is_service_flow() -> String {
     format!("ct mark & {SERVICE_FLOW_MARK:#010x} == {SERVICE_FLOW_MARK:#010x}")
 }
 
-/// The declaration of a set or map of Fairlead's, by its name.
+/// Returns the declaration of the set or map called `name`, or `None` if Fairlead has none by that name.
 #[must_use]
 pub fn declaration(family: Family, name: &str) -> Option<Vec<String>> {
     if name == PICKS {
@@ -119,7 +126,8 @@ pub fn declaration(family: Family, name: &str) -> Option<Vec<String>> {
     Some(vec![kind.to_owned(), format!("size {MOST_CLIENTS}"), "flags dynamic,timeout".to_owned(), timeout])
 }
 
-/// Name of the map of a time-out's clients to endpoints' addresses, and to their ports.
+/// Returns the names of the two session affinity maps for a timeout: client → endpoint address, and client → endpoint
+/// port.
 #[must_use]
 pub fn client_maps(seconds: u32) -> [String; 2] {
     [format!("clients-{seconds}"), format!("client-ports-{seconds}")]
@@ -164,7 +172,8 @@ impl Writer<'_> {
         chains.insert("services".to_owned(), self.services());
         chains.insert("settle".to_owned(), self.settle());
         chains.insert("refuse".to_owned(), self.refuse());
-        // ICMP is rationed, and Linux's IPv6 takes it as a hint that a second SYN must confirm; a reset is at once.
+        // Prefer a TCP reset, which takes effect at once. ICMP errors are rate-limited, and over IPv6 Linux acts on one
+        // only after a second SYN.
         let reject = ["meta l4proto tcp reject with tcp reset", "reject"];
         chains.insert("reject-it".to_owned(), reject.map(str::to_owned).to_vec());
         chains.insert("masquerading".to_owned(), self.masquerading());
@@ -185,7 +194,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Matches sources outside of the cluster; the node itself is inside.
+    /// Returns a match for sources outside the cluster. The node itself counts as internal.
     fn outsiders(&self) -> String {
         let cidr = self.facts.local_cidr(self.family).map(|cidr| format!("{} saddr != {} ", self.ip(), shown(cidr)));
         format!("{}fib saddr type != local", cidr.unwrap_or_default())
@@ -217,7 +226,7 @@ impl Writer<'_> {
         self.needs.node_port_ranges.iter().map(admitted).chain(["drop".to_owned()]).collect()
     }
 
-    /// The source's network of a prefix length.
+    /// Returns an expression for the source address masked to a prefix `length`.
     fn source(&self, length: u8) -> String {
         let zero = match self.family {
             Family::V4 => IpNet::new_assert(std::net::Ipv4Addr::UNSPECIFIED.into(), length.min(32)),
@@ -251,8 +260,10 @@ impl Writer<'_> {
         ]
     }
 
-    /// What a client is remembered by: its pool and its address. Of an IPv6 address the last 12 bytes: `nft` 1.0.6 gives a
-    /// key that is to be updated 16 bytes, and writes the data over the rest of a longer one.
+    /// Returns the session affinity key: the pool ID and the client's address.
+    ///
+    /// Only the last 12 bytes of an IPv6 address are used. `nft` 1.0.6 reserves 16 bytes for the key of an `update` and
+    /// overwrites the rest of a longer key with the data.
     fn client(&self) -> &'static str {
         match self.family {
             Family::V4 => "meta priority & f:ffff . ip saddr",
@@ -260,6 +271,7 @@ impl Writer<'_> {
         }
     }
 
+    /// Returns the rules of a class's chain, which selects the endpoint and translates the destination.
     fn pick(&self, class: Class) -> Vec<String> {
         let protocol = format!("meta l4proto {}", class.protocol.name());
         let (ip, map) = (self.ip(), Set::Endpoints(class.protocol).name());
@@ -280,8 +292,8 @@ impl Writer<'_> {
         rules
     }
 
-    /// Runs after the translation: remembers clients, and clears the scratch word. Other programs' connections keep their
-    /// priority.
+    /// Returns the rules that run after DNAT to record session affinity and clear the pool tag. Connections of other
+    /// programs keep their `meta priority`.
     fn settle(&self) -> Vec<String> {
         let mut rules = vec![format!("ct mark & {SERVICE_FLOW_MARK:#010x} == 0x00000000 return")];
         for seconds in &self.needs.affinities {
@@ -310,7 +322,7 @@ impl Writer<'_> {
             format!("{node_port} @dropped-node-ports drop"),
             format!("{node_port} @rejected-node-ports goto reject-it"),
         ];
-        // An address that no service has: silence, as if there were no such host.
+        // Drop traffic to unallocated ClusterIPs silently, as if no such host existed.
         rules.extend(self.facts.exclusive_ranges(self.family).map(|cidr| format!("{ip} daddr {} drop", shown(cidr))));
         rules
     }
@@ -361,12 +373,12 @@ impl Writer<'_> {
     }
 }
 
-/// A network as `nft` lists it: a host without its length.
+/// Renders a network as `nft` lists it, without the prefix length for a single address.
 fn shown(net: IpNet) -> String {
     if net.prefix_len() == net.max_prefix_len() { net.addr().to_string() } else { net.trunc().to_string() }
 }
 
-/// Seconds as `nft` lists a time.
+/// Renders a duration as `nft` lists it, such as `1m30s`.
 fn duration(seconds: u32) -> String {
     let parts = [(seconds / 86_400, "d"), (seconds / 3_600 % 24, "h"), (seconds / 60 % 60, "m"), (seconds % 60, "s")];
     parts.iter().filter(|(count, _)| *count > 0).map(|(count, unit)| format!("{count}{unit}")).collect()
@@ -377,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_as_nft_lists_them() {
+    fn renders_durations_like_nft() {
         for (seconds, text) in [(10_800, "3h"), (86_400, "1d"), (90, "1m30s"), (1, "1s")] {
             assert_eq!(duration(seconds), text);
         }

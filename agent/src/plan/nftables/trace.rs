@@ -1,9 +1,10 @@
-//! Follows packets through our nftables as a kernel was seen to hold them, and tells rule by rule what happens. Pure.
+//! Traces packets through the observed nftables rules and reports the effect of each rule. Pure.
 //!
-//! The order is the kernel's: each hook's chains by priority, those of kind nat for the rewriting. A packet of the node to
-//! itself comes in again through prerouting, where conntrack knows it and nothing is left to do: that pass is left out.
-//! Clients that a map remembers are not read: [`Packet::remembered`] says whether this one is. INVARIANT: a rule that
-//! `sentence` can't read ends in `End::Unknown`.
+//! Evaluation follows the kernel's order: hook by hook, and the base chains of a hook by priority. A packet from the
+//! node to itself re-enters through prerouting, but conntrack has already translated it, so that pass is skipped. The
+//! session affinity maps are not read; [`Packet::remembered`] supplies the client's entry instead.
+//!
+//! Invariant: a rule that cannot be parsed yields [`TraceOutcome::Unknown`].
 
 use crate::plan::nftables::jhash::{jhash, scaled};
 use crate::plan::nftables::op::element;
@@ -15,12 +16,13 @@ use crate::plan::{Family, NodeFacts};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// Where the kernel enters chains, as far as packets are followed.
+/// The netfilter hooks that the tracer models.
 const HOOKS: [&str; 5] = ["prerouting", "input", "forward", "output", "postrouting"];
-/// Rules followed at most in one chain of a hook: a loop, which no kernel takes, ends here.
+/// The maximum number of rules evaluated from one base chain. It ends chain loops, which a real kernel would have
+/// rejected.
 const RULES: usize = 100_000;
 
-/// Follows packets.
+/// Traces each of `packets` through the `observed` tables.
 #[must_use]
 pub fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
     let empty = Table::default();
@@ -34,13 +36,13 @@ pub fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<
     packets.iter().map(follow).collect()
 }
 
-/// A table whose rules were read.
+/// An observed table with its rules parsed.
 struct Program<'a> {
     family: Family,
     table: &'a Table,
     chains: BTreeMap<&'a str, Vec<Line<'a>>>,
     hooks: Vec<Hook<'a>>,
-    /// A chain that the kernel enters nobody knows where, and its first line.
+    /// The name and first line of a base chain whose hook declaration could not be parsed, if there is one.
     astray: Option<(&'a str, &'a str)>,
 }
 
@@ -49,7 +51,7 @@ struct Line<'a> {
     phrases: Option<Vec<Phrase>>,
 }
 
-/// A chain that the kernel enters.
+/// A chain that is attached to a netfilter hook.
 struct Hook<'a> {
     kind: &'a str,
     hook: &'a str,
@@ -82,7 +84,7 @@ impl<'a> Program<'a> {
 }
 
 impl<'a> Hook<'a> {
-    /// `type nat hook prerouting priority dstnat + 1; policy accept;`
+    /// Parses a hook declaration such as `type nat hook prerouting priority dstnat + 1; policy accept;`.
     fn read(chain: &'a str, line: &'a str) -> Option<Self> {
         let (first, policy) = line.strip_prefix("type ")?.split_once("; ")?;
         let (kind, rest) = first.split_once(" hook ")?;
@@ -107,7 +109,7 @@ fn priority(text: &str) -> Option<i32> {
     Some(base.or_else(|| name.parse().ok())? + offset)
 }
 
-/// What a packet has become.
+/// The state of the packet on one branch of the trace.
 #[derive(Clone)]
 struct Walk {
     destination: SocketAddr,
@@ -115,20 +117,21 @@ struct Walk {
     masqueraded: bool,
     /// The conntrack mark identifies it as a Service connection.
     is_service_flow: bool,
-    /// The scratch word.
+    /// The value of `meta priority`, which carries the pool ID and class number.
     word: u32,
     likely: f64,
 }
 
-/// A way through a hook: the packet, and the rules still before it, innermost chain last.
+/// One branch of the trace: the packet's state, and a call stack of (chain, next position) with the innermost last.
 type Way<'a> = (Walk, Vec<(&'a str, usize)>);
 
-/// What a rule leads to.
+/// The result of evaluating one rule.
 enum Turn {
-    /// It doesn't apply, or has no verdict.
+    /// The rule did not match or has no verdict, so evaluation continues with the next rule.
     Next,
     Verdict(Verdict),
-    /// To endpoints, with the share of each; the rest goes on.
+    /// DNAT to these endpoints with these probabilities. With any remaining probability, evaluation continues with the
+    /// next rule.
     Rewrite(BTreeMap<SocketAddr, f64>),
 }
 
@@ -146,7 +149,7 @@ impl<'a> Tracer<'a> {
 
     fn run(&mut self) {
         if let Some((chain, rule)) = self.program.astray {
-            self.journal.step(At { hook: "unknown", chain, rule }, "unknown hook: what it does can't be told", 1.0);
+            self.journal.step(At { hook: "unknown", chain, rule }, "unknown hook: cannot determine the chain's effect", 1.0);
             self.journal.end(End::Unknown, 1.0);
             return;
         }
@@ -179,7 +182,7 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    /// What comes out of a hook.
+    /// Evaluates the base chains of a hook and returns the packet states that pass them all.
     fn hook(&mut self, mut walks: Vec<Walk>, name: &str) -> Vec<Walk> {
         let program = self.program;
         for hook in program.hooks.iter().filter(|hook| hook.hook == name) {
@@ -192,7 +195,7 @@ impl<'a> Tracer<'a> {
         walks
     }
 
-    /// Every way through one of a hook's chains.
+    /// Follows every branch through one base chain and appends the accepted packet states to `passed`.
     fn chain(&mut self, walk: Walk, hook: &Hook<'a>, passed: &mut Vec<Walk>) {
         let label = format!("{} {}", hook.kind, hook.hook);
         let mut ways: Vec<Way<'a>> = vec![(walk, vec![(hook.chain, 0)])];
@@ -214,8 +217,8 @@ impl<'a> Tracer<'a> {
             match line {
                 _ if rules > RULES => self.journal.end(End::Unknown, walk.likely),
                 Some(Some(line)) => {
-                    let at = At { hook: &label, chain, rule: line.text };
-                    self.rule((at, line), (walk, stack), (&mut ways, passed));
+                    let location = At { hook: &label, chain, rule: line.text };
+                    self.rule((location, line), (walk, stack), (&mut ways, passed));
                 }
                 Some(None) => {
                     stack.pop();
@@ -233,7 +236,7 @@ impl<'a> Tracer<'a> {
         (ways, passed): (&mut Vec<Way<'a>>, &mut Vec<Walk>),
     ) {
         let Some(phrases) = &line.phrases else {
-            self.journal.step(at, "unknown rule: what it does can't be told", walk.likely);
+            self.journal.step(at, "unknown rule: cannot determine its effect", walk.likely);
             self.journal.end(End::Unknown, walk.likely);
             return;
         };
@@ -274,12 +277,12 @@ impl<'a> Tracer<'a> {
         }
     }
 
-    /// A chain's name for as long as the table lives.
+    /// Returns the chain's name with the table's lifetime, or `None` if the chain does not exist.
     fn named(&self, chain: &str) -> Option<&'a str> {
         self.program.chains.get_key_value(chain).map(|(name, _)| *name)
     }
 
-    /// What a rule's phrases do one after the other, until one doesn't hold.
+    /// Evaluates a rule's statements in order, until one fails to match or ends the rule.
     fn phrases(&self, phrases: &[Phrase], walk: &mut Walk, effects: &mut Vec<String>) -> Turn {
         for phrase in phrases {
             let holds = match phrase {
@@ -300,7 +303,7 @@ impl<'a> Tracer<'a> {
                 }
                 Phrase::Clear => {
                     walk.word = 0;
-                    effects.push("the scratch word is cleared".to_owned());
+                    effects.push("clears the pool tag in meta priority".to_owned());
                     true
                 }
                 Phrase::MarkServiceFlow => {
@@ -309,7 +312,7 @@ impl<'a> Tracer<'a> {
                     true
                 }
                 Phrase::Remember(_) => {
-                    effects.push("remembers the client".to_owned());
+                    effects.push("records the client for session affinity".to_owned());
                     true
                 }
                 Phrase::Pick(key, map) => return self.pick((walk, key), map, effects),
@@ -333,7 +336,7 @@ impl<'a> Tracer<'a> {
             Side::Destination => walk.destination.ip(),
         };
         match phrase {
-            Phrase::State(state, negated) => (state == "new") != *negated,
+            Phrase::State(name, negated) => (name == "new") != *negated,
             Phrase::Rewritten => walk.rewritten,
             Phrase::ServiceFlow(negated) => walk.is_service_flow != *negated,
             Phrase::Interface(bridged) => !bridged,
@@ -350,7 +353,7 @@ impl<'a> Tracer<'a> {
         let chain = u16::try_from(class).ok().and_then(|class| self.program.table.structure.picks.get(&class));
         match chain {
             Some(chain) => {
-                effects.push(format!("class {class} of pool {} goes to {chain}", walk.word & POOL_MASK));
+                effects.push(format!("class {class} of pool {} selects chain {chain}", walk.word & POOL_MASK));
                 Turn::Verdict(Verdict::Goto(chain.clone()))
             }
             None => {
@@ -364,11 +367,11 @@ impl<'a> Tracer<'a> {
         let Some(Set::Endpoints(_)) = Set::named(map) else {
             return match self.packet.remembered {
                 Some(endpoint) => {
-                    effects.push(format!("the client is taken as remembered for {endpoint}"));
+                    effects.push(format!("assuming that the client has session affinity to {endpoint}"));
                     Turn::Rewrite(BTreeMap::from([(endpoint, 1.0)]))
                 }
                 None => {
-                    effects.push(format!("the client is taken as not in {map}"));
+                    effects.push(format!("assuming that the client has no entry in {map}"));
                     Turn::Next
                 }
             };
@@ -386,8 +389,8 @@ impl<'a> Tracer<'a> {
                 None => missing += 1,
             }
         }
-        let endpoints = counts.iter().map(|(endpoint, count)| format!("{endpoint} in {count}"));
-        for part in endpoints.chain((missing > 0).then(|| format!("nothing in {missing}"))) {
+        let endpoints = counts.iter().map(|(endpoint, count)| format!("{count} for {endpoint}"));
+        for part in endpoints.chain((missing > 0).then(|| format!("{missing} empty"))) {
             text.push_str(", ");
             text.push_str(&part);
         }
@@ -395,25 +398,25 @@ impl<'a> Tracer<'a> {
         Turn::Rewrite(counts.into_iter().map(|(endpoint, count)| (endpoint, f64::from(count) / all)).collect())
     }
 
-    /// The slots that a key may mean, each as likely, and how that is said.
+    /// Returns the equally likely slots that `key` may select, and a description of the selection.
     fn slots(&self, key: &[Field]) -> (Vec<u32>, String) {
         for field in key {
             match field {
-                Field::Draw(count) => return ((0..*count).collect(), format!("draws one of {count} slots")),
+                Field::Draw(count) => return ((0..*count).collect(), format!("randomly selects one of {count} slots")),
                 Field::Hash(count, seed) => {
                     let slot = scaled(jhash(Bytes::address(self.packet.source).as_slice(), *seed), *count);
-                    return (vec![slot], format!("the source's hash takes slot {slot} of {count}"));
+                    return (vec![slot], format!("the source address hash selects slot {slot} of {count}"));
                 }
                 _ => {}
             }
         }
-        (vec![0], "takes slot 0".to_owned())
+        (vec![0], "selects slot 0".to_owned())
     }
 
     fn look_up(&self, set: &str, (key, found): (&Bytes, bool)) -> String {
         let family = self.program.family;
         let Some(known) = Set::named(set) else {
-            return format!("{set} is not known");
+            return format!("unknown set {set}");
         };
         let number = |bytes: &Bytes| bytes.number_at(0).unwrap_or_default();
         let data = number(self.program.element(set, key).unwrap_or(&Bytes::NONE));
@@ -424,13 +427,13 @@ impl<'a> Tracer<'a> {
         };
         match (found, known) {
             (true, Set::Pools) => format!("{shown} has class {}", data >> CLASS_SHIFT),
-            (true, known) if known.is_map() => format!("{shown} in {set} has pool {data}"),
+            (true, known) if known.is_map() => format!("{shown} in {set} maps to pool {data}"),
             (true, _) => format!("{shown} is in {set}"),
             (false, _) => format!("{shown} is not in {set}"),
         }
     }
 
-    /// A key's bytes; `slot` stands for the number drawn.
+    /// Encodes a lookup key, using `slot` as the value of a random or hashed field.
     fn key(&self, walk: &Walk, fields: &[Field], slot: u32) -> Bytes {
         let mut bytes = Vec::new();
         let port = |port: u16| [port.to_be_bytes().as_slice(), &[0, 0]].concat();
@@ -458,12 +461,12 @@ impl<'a> Tracer<'a> {
 
 fn said(verdict: &Verdict) -> String {
     match verdict {
-        Verdict::Jump(chain) | Verdict::Goto(chain) => format!("goes into {chain}"),
-        Verdict::Return => "goes back".to_owned(),
-        Verdict::Accept => "lets it through".to_owned(),
-        Verdict::Drop => "drops it".to_owned(),
-        Verdict::Reject => "refuses it".to_owned(),
-        Verdict::Masquerade => "puts the node's address in the source's place".to_owned(),
+        Verdict::Jump(chain) | Verdict::Goto(chain) => format!("jumps to {chain}"),
+        Verdict::Return => "returns to the calling chain".to_owned(),
+        Verdict::Accept => "accepts the packet".to_owned(),
+        Verdict::Drop => "drops the packet".to_owned(),
+        Verdict::Reject => "rejects the packet".to_owned(),
+        Verdict::Masquerade => "masquerades the source as the node's address".to_owned(),
     }
 }
 
@@ -472,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn priorities_are_the_kernels_numbers() {
+    fn parses_named_and_numeric_priorities() {
         for (text, number) in [
             ("dstnat", Some(-100)),
             ("dstnat - 10", Some(-110)),
