@@ -1,8 +1,11 @@
-//! What mode ipvs costs, beside `ipvsadm --restore` of the same virtual servers: meant for the user-mode kernel of
-//! `deploy/vm`, whose absolute figures say nothing; read the ratios. It measures and prints, and judges nothing.
-//! Usage: `ipvs SIZES PEERS`, or `ipvs changes SIZE FOLDER HOSTS`: what a change costs, while so many hosts of other sizes,
-//! each a kernel of its own, are asked the same; they meet in the folder, and their figures are left there.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a failed measurement says so and ends")]
+//! Benchmarks the IPVS data plane against `ipvsadm --restore` of the same virtual servers. It is meant for the
+//! user-mode kernel of `deploy/vm`, where only the ratios are meaningful. It prints results and enforces no thresholds.
+//!
+//! Usage:
+//! - `ipvs SIZES PEERS` measures each of the comma-separated Service counts, and `ipvsadm` up to `PEERS` Services.
+//! - `ipvs changes SIZE FOLDER HOSTS` measures incremental changes. `HOSTS` instances run concurrently, each with its
+//!   own size and kernel. They synchronize through files in `FOLDER` and write their results there.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a benchmark may panic on failure")]
 
 #[path = "dataplane/services.rs"]
 mod services;
@@ -25,16 +28,16 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Changes of a kind.
+/// Number of changes measured for each kind of change.
 const ROUNDS: u32 = 400;
-/// Time between them: what follows a change, on this one processor, isn't to be counted with the next.
+/// Pause between changes, so that deferred work on the single CPU is not attributed to the next change.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Virtual servers that somebody else removes.
+/// Number of virtual servers deleted to measure drift repair.
 const HARMS: u32 = 5;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
-    // A module is loaded once.
+    // Load the kernel modules before measuring.
     run("ipvsadm -A -t 192.0.2.1:1 -s rr", "");
     run("ipvsadm -C", "");
     if let ["changes", size, folder, hosts] = words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
@@ -42,7 +45,7 @@ fn main() {
     }
     let sizes: Vec<u32> =
         words.first().map_or("1000", String::as_str).split(',').map(|size| size.parse().unwrap()).collect();
-    // The peer takes minutes beyond.
+    // `ipvsadm` takes minutes for larger sizes.
     let peers: u32 = words.get(1).map_or(10_000, |size| size.parse().unwrap());
     println!(
         "{:>8} {:>16} {:>16} {:>16} {:>7} {:>12} {:>12} {:>12} {:>15}",
@@ -61,8 +64,8 @@ fn main() {
     }
 }
 
-/// Real servers that are removed are remembered for two minutes and looked through at each new one: every measurement has
-/// a namespace of its own.
+/// Moves this thread to a new network namespace. Every measurement needs its own, because the kernel retains deleted
+/// real servers for two minutes and scans them whenever one is added.
 fn afresh() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace needs root");
     run("ip link set lo up", "");
@@ -79,14 +82,14 @@ fn facts() -> NodeFacts {
     }
 }
 
-/// The first one has one endpoint only.
+/// Removes the first Service, which has only one distinct endpoint address.
 fn without_first(mut delta: NodeDelta) -> NodeDelta {
     delta.upsert_services.remove(0);
     delta.endpoints.remove(0);
     delta
 }
 
-/// A host that serves so many services.
+/// A host with its Services programmed into IPVS.
 struct Host {
     kernel: Ipvs,
     view: NodeView,
@@ -94,7 +97,7 @@ struct Host {
 }
 
 impl Host {
-    /// And how long it took to program, from nothing.
+    /// Programs `size` Services into an empty kernel. Returns the host and the time that took.
     fn new(size: u32) -> (Self, Duration) {
         afresh();
         let kernel = Ipvs::new(None);
@@ -107,7 +110,7 @@ impl Host {
         (Self { kernel, view, desired }, begun.elapsed())
     }
 
-    /// From a delta to the rules that it asks for.
+    /// Applies `delta` to the view and the kernel, and returns the time that took.
     fn follow(&mut self, delta: &NodeDelta) -> Duration {
         std::thread::sleep(PAUSE);
         let begun = Instant::now();
@@ -119,7 +122,8 @@ impl Host {
     }
 }
 
-/// Leaves a line in the folder: the size, and p50 and p99 of a service added and of an endpoint replaced, in ms.
+/// Measures incremental changes and writes one line to `folder`: the size, then p50 and p99 in milliseconds for adding
+/// a Service and for replacing an endpoint.
 fn changes(size: u32, folder: &Path, hosts: usize) {
     let (mut host, _) = Host::new(size);
     let meet = |what: &str| {
@@ -138,7 +142,7 @@ fn changes(size: u32, folder: &Path, hosts: usize) {
         replaced.push(host.follow(&replace(&host.view, size, round)));
         added.push(host.follow(&add(size + 1 + round, host.view.revision)));
     }
-    // Who ends sooner leaves the others a processor that they didn't have.
+    // Wait for the other hosts: exiting early would give them more CPU for their remaining rounds.
     meet("done");
     let (replaced, added) = (spread(replaced), spread(added));
     std::fs::write(folder.join(format!("{size}.txt")), format!("{size} {added} {replaced}\n")).unwrap();
@@ -155,7 +159,7 @@ fn measure(size: u32, with_peer: bool) {
     let begun = Instant::now();
     let mut again: Desired<IpvsPlane> = compile(&view, &facts());
     IpvsPlane::adopt(&mut again, &kernel.observe().unwrap());
-    assert!(IpvsPlane::diff(&observed, &again, Style::Edit).is_empty(), "a restart changes nothing");
+    assert!(IpvsPlane::diff(&observed, &again, Style::Edit).is_empty(), "a restart must not change any rule");
     let restart = begun.elapsed();
     drop(again);
     let repaired = repaired(view);
@@ -188,7 +192,7 @@ fn measure(size: u32, with_peer: bool) {
     );
 }
 
-/// From a virtual server that somebody else removed to its return: the slowest of some.
+/// Deletes virtual servers behind the reconciler's back and returns the longest time until one is restored.
 fn repaired(view: NodeView) -> Duration {
     let shared = Arc::new(Shared::new(view, (&facts()).into()));
     let (progress, served) = watch::channel(Progress::default());
@@ -201,7 +205,7 @@ fn repaired(view: NodeView) -> Duration {
         std::thread::sleep(Duration::from_millis(10));
     }
     let harm = |round: u32| {
-        // At another point of its rounds each time.
+        // Hit a different phase of the drift check cycle in each round.
         std::thread::sleep(Duration::from_millis(2_000 + 370 * u64::from(round)));
         let server = format!("{}:80", vip(1 + round));
         run(&format!("ipvsadm -D -t {server}"), "");
@@ -211,7 +215,7 @@ fn repaired(view: NodeView) -> Duration {
             listed.status.success()
         };
         while !is_there() {
-            // Each look costs the one processor some 30 ms, which the agent has not.
+            // Poll slowly: each poll takes about 30 ms of the single CPU away from the agent.
             std::thread::sleep(Duration::from_millis(250));
         }
         begun.elapsed()
@@ -222,7 +226,7 @@ fn repaired(view: NodeView) -> Duration {
     slowest
 }
 
-/// The virtual servers and nothing beside them.
+/// Returns only the operations that create the virtual and real servers.
 fn servers(size: u32) -> Vec<Op> {
     let mut view = NodeView::default();
     view.fold(&without_first(all(size + 1))).unwrap();
@@ -232,7 +236,7 @@ fn servers(size: u32) -> Vec<Op> {
     ops
 }
 
-/// The same in `ipvsadm`'s words.
+/// Renders the same servers as input for `ipvsadm --restore`.
 fn restore(size: u32) -> String {
     let mut text = String::new();
     for index in 1..=size {

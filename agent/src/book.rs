@@ -1,6 +1,7 @@
-//! What is to be reported of this node's pods: the newest word on each, and which words are unsent.
+//! Tracks the latest readiness report of each pod on this node, and which reports are unsent.
 //!
-//! Bounded by the number of pods. A new stream gets every word again, so nothing is lost with an old one.
+//! Memory is bounded by the number of pods. Every report is resent on a new stream, so none is lost when a stream
+//! breaks.
 
 use fairlead_proto::v1::PodReadiness;
 use fairlead_proto::view::NamespacedName;
@@ -8,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// The book.
+/// The latest [`PodReadiness`] of each pod, written by the probes and sent by the sync task.
 #[derive(Default)]
 pub struct Book {
     pages: Mutex<Pages>,
@@ -22,7 +23,7 @@ struct Pages {
 }
 
 impl Book {
-    /// Writes a pod's newest word; the same again is none.
+    /// Records a pod's latest report and marks it unsent, unless it equals the previous one.
     pub fn write(&self, word: PodReadiness) {
         let name = NamespacedName::new(&word.namespace, &word.name);
         let mut pages = self.lock();
@@ -35,14 +36,14 @@ impl Book {
         self.changed.notify_one();
     }
 
-    /// Forgets a pod.
+    /// Removes a pod's report.
     pub fn remove(&self, name: &NamespacedName) {
         let mut pages = self.lock();
         pages.words.remove(name);
         pages.unsent.remove(name);
     }
 
-    /// Everything is to be sent again.
+    /// Marks every report unsent.
     pub fn report_all(&self) {
         let mut pages = self.lock();
         pages.unsent = pages.words.keys().cloned().collect();
@@ -50,7 +51,7 @@ impl Book {
         self.changed.notify_one();
     }
 
-    /// Takes at most `limit` unsent words.
+    /// Returns up to `limit` unsent reports and marks them sent.
     #[must_use]
     pub fn take(&self, limit: usize) -> Vec<PodReadiness> {
         let mut pages = self.lock();
@@ -67,7 +68,7 @@ impl Book {
         words
     }
 
-    /// When there may be something unsent.
+    /// Waits until there may be unsent reports.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn only_news_is_sent_and_a_new_stream_gets_all() {
+    fn sends_only_changes_until_resend_all() {
         let book = Book::default();
         for name in ["a", "b", "c"] {
             book.write(word(name, false));

@@ -1,6 +1,7 @@
-//! This node's certificate: got with a token, kept in the state directory, renewed at two thirds of its life.
+//! The node's client certificate. It is obtained with a join token, stored in the state directory and renewed after two
+//! thirds of its lifetime.
 //!
-//! Nothing waits for it but the stream: rules of the last view are kept up without any server.
+//! Only the sync stream needs it: the rules of the saved view are maintained without any server.
 
 use crate::config::{Config, Security};
 use fairlead_proto::enroll::{self, EnrollError};
@@ -13,48 +14,49 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks at the certificate.
+/// Interval between checks whether the certificate is due for renewal.
 const LOOK: Duration = Duration::from_secs(60);
-/// The first looks come sooner: a short life is for trying things out.
+/// Interval for the first 60 checks, so that very short lifetimes work in experiments.
 const SOON: Duration = Duration::from_secs(1);
 const OWN: &str = "node.pem";
 const TRUSTED: &str = "ca.pem";
 
-/// Why there is no certificate to show.
+/// Why no usable node certificate is available.
 #[derive(Debug, thiserror::Error)]
 pub enum NoCertificate {
-    /// There is none, and no way to get one.
+    /// The node has neither a certificate nor a join token.
     #[error(
-        "this node has no certificate: give it a token (--token or --token-file, from `fairlead token create`), or say --insecure"
+        "this node has no certificate; pass a join token from `fairlead token create` with --token or \
+             --token-file, or use --insecure"
     )]
     NoToken,
-    /// Joining failed.
+    /// Joining or renewing failed.
     #[error(transparent)]
     Enroll(#[from] EnrollError),
-    /// It can't be kept.
-    #[error("the certificate can't be kept: {0}")]
+    /// The certificate could not be written to, or read from, the state directory.
+    #[error("failed to access the node certificate files: {0}")]
     Keep(#[from] io::Error),
-    /// It can't be used.
+    /// The credentials do not form a valid TLS configuration.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
-/// The certificate.
+/// The node's credentials, and the settings needed to obtain and renew them.
 pub struct Certificate {
     security: Security,
     node: String,
     servers: Mutex<Vec<String>>,
     dir: PathBuf,
     held: Mutex<Option<Credentials>>,
-    /// No server was reached with it for a while.
+    /// Set after repeated connection failures, which the certificate may have caused.
     doubted: AtomicBool,
 }
 
 impl Certificate {
-    /// As the state directory has it.
+    /// Loads the certificate from the state directory, if there is one.
     ///
     /// # Errors
-    /// A file can't be read.
+    /// Fails if a file exists but cannot be read.
     pub fn open(config: &Config) -> io::Result<Self> {
         let held = match (read(&config.state_dir.join(OWN))?, read(&config.state_dir.join(TRUSTED))?) {
             (Some(own), Some(ca)) => Some(Credentials { ca, certificate: own.clone(), key: own }),
@@ -71,27 +73,30 @@ impl Certificate {
         })
     }
 
-    /// No server is reached with it. Its authority may be trusted no longer, or this node may not know the newest one, and neither
-    /// side of a handshake is told that: with a token the next attempt joins anew.
+    /// Makes the next connection attempt join again, if a token is configured.
+    ///
+    /// Called after repeated connection failures. The certificate's CA may no longer be trusted, or this node may lack
+    /// the newest CA, and a failed handshake reveals neither.
     pub fn doubt(&self) {
         self.doubted.store(true, Ordering::Relaxed);
     }
 
-    /// Where it is renewed from now on.
+    /// Sets the servers to use for renewal.
     pub fn learn(&self, servers: Vec<String>) {
         *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers;
     }
 
-    /// The server of a round, one after the other.
+    /// Picks a server in round-robin order.
     fn server(&self, round: usize) -> String {
         let servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
         servers.get(round % servers.len().max(1)).cloned().unwrap_or_default()
     }
 
-    /// How to connect to a server. A node without a certificate joins there first.
+    /// Returns the transport for connecting to `server`. If the node has a token and no valid certificate, it joins
+    /// through that server first.
     ///
     /// # Errors
-    /// [`NoCertificate`].
+    /// Returns [`CertificateError`] if no usable certificate can be obtained.
     pub async fn transport(&self, server: &str) -> Result<Transport, NoCertificate> {
         let Security::Tls(token) = &self.security else {
             return Ok(Transport::plain());
@@ -100,7 +105,7 @@ impl Certificate {
         let held = match (self.held(), token) {
             (Some(held), Some(token)) if is_over(&held) => self.join(server, token).await?,
             (Some(held), Some(token)) if doubted => self.join(server, token).await.unwrap_or_else(|error| {
-                tracing::debug!(server, %error, "not joined anew");
+                tracing::debug!(server, %error, "failed to rejoin; using the existing certificate");
                 held
             }),
             (Some(held), _) => held,
@@ -113,19 +118,19 @@ impl Certificate {
     async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, NoCertificate> {
         let fresh = enroll::node(server, token, &self.node).await?;
         self.keep(&fresh)?;
-        tracing::info!(server, node = self.node, "joined with the token");
+        tracing::info!(server, node = self.node, "joined the cluster with the join token");
         Ok(fresh)
     }
 
-    /// Renews it when it is time, until cancelled; what fails is tried again.
+    /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
         for round in 0_usize.. {
             if let Some(held) = self.held().filter(|held| tls::is_due(&held.certificate, now_s())) {
                 let server = self.server(round);
                 let renewed = enroll::renew(&server, &held).await.map_err(NoCertificate::from);
                 match renewed.and_then(|fresh| Ok(self.keep(&fresh)?)) {
-                    Ok(()) => tracing::info!(server, "this node's certificate is new"),
-                    Err(error) => tracing::warn!(%error, "this node's certificate can't be renewed yet"),
+                    Ok(()) => tracing::info!(server, "renewed the node certificate"),
+                    Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
             tokio::select! {
@@ -135,7 +140,7 @@ impl Certificate {
         }
     }
 
-    /// When it ends, seconds since the epoch; 0 = there is none.
+    /// Returns the expiry time in seconds since the Unix epoch, or 0 if there is no certificate.
     #[must_use]
     pub fn ends_s(&self) -> u64 {
         let end = self.held().and_then(|held| tls::not_after(&held.certificate));
@@ -155,7 +160,7 @@ impl Certificate {
     }
 }
 
-/// Shows when it ends.
+/// Updates the certificate expiry metric.
 #[allow(clippy::cast_precision_loss, reason = "a metric")]
 fn tell(held: &Credentials) {
     if let Some(end) = tls::not_after(&held.certificate) {
@@ -163,11 +168,11 @@ fn tell(held: &Credentials) {
     }
 }
 
-/// Gets a new certificate by the one that is kept, from the first server that gives one; an agent that runs shows it once it is
-/// restarted. So a node follows a new authority without waiting for its certificate's turn.
+/// Renews the stored certificate now, through the first server that accepts the request. This moves a node to a new CA
+/// before its regular renewal. A running agent uses the new certificate after a restart.
 ///
 /// # Errors
-/// [`NoCertificate`]: there is none, no server gives one, or it can't be kept.
+/// Returns [`CertificateError`] if there is no certificate, no server renews it, or it cannot be saved.
 pub async fn renew(config: &Config) -> Result<(), NoCertificate> {
     let certificate = Certificate::open(config)?;
     let held = certificate.held().ok_or(NoCertificate::NoToken)?;
@@ -181,7 +186,7 @@ pub async fn renew(config: &Config) -> Result<(), NoCertificate> {
     Err(refused)
 }
 
-/// Its life is over: only a token helps.
+/// Returns whether the certificate has expired or cannot be parsed. It can then only be replaced by joining again.
 fn is_over(held: &Credentials) -> bool {
     tls::not_after(&held.certificate).is_none_or(|end| end <= now_s())
 }

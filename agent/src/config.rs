@@ -1,4 +1,4 @@
-//! What an agent is told at its start.
+//! The agent's configuration.
 
 use crate::standing::Standing;
 use crate::workload::Settings;
@@ -17,26 +17,26 @@ use tokio::sync::Notify;
 pub struct Config {
     /// Name of this node; a DNS-1123 subdomain.
     pub node_name: String,
-    /// gRPC addresses of the servers, `host:port`; any one will do.
+    /// gRPC addresses of the servers, as `host:port`. The agent connects to any one of them.
     pub servers: Vec<String>,
-    /// Data plane.
+    /// The data plane to use.
     pub mode: Mode,
-    /// Where the last view is kept across restarts.
+    /// Directory for the node certificate and the last view, which survive restarts.
     pub state_dir: PathBuf,
-    /// Address of this node; `None` = the source address of the route to the first server.
+    /// Address of this node. `None` uses the source address of the route to the first server.
     pub node_ip: Option<IpAddr>,
-    /// Its address of the other family: in a dual-stack cluster the pods of its own network are reached there, too.
+    /// The node's address in the other IP family. In a dual-stack cluster, host-network pods are also reached there.
     pub other_node_ip: Option<IpAddr>,
     /// Seconds between heartbeats.
     pub renew_seconds: u32,
-    /// Seconds of silence after which this node counts as dead.
+    /// Seconds without a heartbeat after which this node counts as failed.
     pub grace_seconds: u32,
-    /// Prefix of every chain: `KUBE`, unless a kube-proxy lives beside us.
+    /// Prefix of the iptables chains. Change it from `KUBE` to run alongside kube-proxy.
     pub chain_prefix: String,
-    /// Addresses of all pods of the cluster, one range a family: traffic to a ClusterIP from elsewhere is masqueraded.
-    /// Empty: as `pod_cidrs`.
+    /// Address ranges of all pods in the cluster, one per IP family. Traffic to a ClusterIP from outside them is
+    /// masqueraded. If empty, `pod_cidrs` is used.
     pub cluster_cidrs: Vec<IpNet>,
-    /// Addresses of this node's pods, one range a family. Empty = unknown; with `cluster_cidrs` unknown too, forwarded
+    /// Address ranges of this node's pods, one per IP family. If both this and `cluster_cidrs` are empty, forwarded
     /// traffic to a ClusterIP keeps its source address.
     pub pod_cidrs: Vec<IpNet>,
     /// Masquerade all traffic to ClusterIPs.
@@ -47,28 +47,28 @@ pub struct Config {
     pub manage_network: bool,
     /// Labels of this node.
     pub labels: BTreeMap<String, String>,
-    /// File of the network namespace in which rules are kept and probes are made; `None` = the process's own. The stream
-    /// to the servers stays outside.
+    /// Path of the network namespace in which rules are installed and probes run. `None` uses the process's own. The
+    /// stream to the servers always uses the process's namespace.
     pub netns: Option<PathBuf>,
-    /// Where workloads of this host are looked for; `None` = nowhere.
+    /// Settings for discovering this host's workloads. `None` disables discovery.
     pub workloads: Option<Settings>,
-    /// How it speaks with the servers.
+    /// How connections to the servers are secured.
     pub security: Security,
-    /// Where its metrics are shown; the servers are told. `None` = nowhere.
+    /// Address of the agent's metrics listener, if any. It is advertised to the servers.
     pub metrics: Option<SocketAddr>,
-    /// Told when its state is read and its loops run.
+    /// Notified once the agent has loaded its state and started its tasks.
     pub opened: Option<Arc<Notify>>,
-    /// Kept up to date by it.
+    /// The agent's liveness and status line, which the agent keeps up to date for the caller.
     pub standing: Arc<Standing>,
 }
 
-/// How an agent speaks with the servers.
+/// How an agent secures its connections to the servers.
 #[derive(Clone, Debug, Default)]
 pub enum Security {
     /// Plaintext.
     #[default]
     Plain,
-    /// TLS, with the certificate of the state directory; without one, with a token to get it.
+    /// Mutual TLS with the certificate in the state directory. The token, if any, is used to obtain that certificate.
     Tls(Option<JoinToken>),
 }
 
@@ -103,15 +103,15 @@ impl Default for Config {
 /// A data plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// nftables where the kernel takes our rules, else IPVS, else iptables; dry-run when not root.
+    /// The first of nftables, IPVS and iptables that the host supports, or dry-run without `CAP_NET_ADMIN`.
     Auto,
     /// iptables.
     Iptables,
-    /// IPVS: virtual servers, with ipsets and a few rules of iptables.
+    /// IPVS virtual servers, with ipsets and a few iptables rules.
     Ipvs,
-    /// nftables: flat maps in a table of our own.
+    /// Flat nftables maps in a dedicated table.
     Nftables,
-    /// Rules are rendered, nothing is touched.
+    /// Renders rules without installing them.
     DryRun,
 }
 
@@ -119,7 +119,7 @@ impl Mode {
     /// Every mode.
     pub const ALL: [Self; 5] = [Self::Auto, Self::Iptables, Self::Ipvs, Self::Nftables, Self::DryRun];
 
-    /// Its name.
+    /// Returns the name that `--mode` accepts.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -138,7 +138,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// Not the name of a mode.
+/// The error for a string that names no [`Mode`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unknown mode {0:?}: choose auto, iptables, ipvs, nftables or dry-run")]
 pub struct UnknownMode(pub String);
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_parse_as_they_print() {
+    fn mode_names_round_trip() {
         for mode in Mode::ALL {
             assert_eq!(mode.to_string().parse(), Ok(mode));
         }

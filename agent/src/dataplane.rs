@@ -1,5 +1,5 @@
-//! Answers what this node's kernel holds: the rules, read back from it, the addresses that they serve, what differs from
-//! what they should be, where a packet ends, and whether services are reached.
+//! Answers diagnostic queries about this node's data plane: the installed rules, the frontends that they serve,
+//! differences from the desired rules, packet traces and Service connectivity.
 
 use crate::drift::Drifts;
 use crate::inspect::{Inspect, Ways};
@@ -20,35 +20,35 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Bytes of rules in one answer; the rest is left out, and said to be.
+/// Maximum size of the rules in one response. Longer text is truncated, with a note.
 const RULES_BYTES: usize = 2 << 20;
-/// Frontends in one answer.
+/// Maximum number of frontends in one response.
 const FRONTENDS: usize = 10_000;
-/// Steps of a packet's way in one answer.
+/// Maximum number of steps in one packet trace.
 const STEPS: usize = 500;
-/// Shares closer than this are equal.
+/// Traffic shares that differ by no more than this are considered equal.
 const SHARE: f64 = 1e-6;
 
-/// What an answer needs.
+/// The state needed to answer a [`DataplaneQuery`].
 pub struct Dataplane {
-    /// Name of the kernel's mode.
+    /// Name of the data plane mode.
     pub mode: &'static str,
-    /// Looks at the kernel.
+    /// Reads the kernel.
     pub inspect: Box<dyn Inspect>,
-    /// What was repaired.
+    /// Repaired drift that has not been reported yet.
     pub drifts: Arc<Drifts>,
-    /// The node at the agent's start.
+    /// The node's facts at startup.
     pub facts: NodeFacts,
-    /// Its view.
+    /// The node's view.
     pub shared: Arc<Shared>,
-    /// Network namespace of the rules; `None` = the process's.
+    /// Network namespace of the rules, or `None` for the process's own.
     pub namespace: Option<PathBuf>,
-    /// What the kernel serves.
+    /// The reconciler's progress.
     pub progress: watch::Receiver<Progress>,
 }
 
 impl Dataplane {
-    /// Answers a query; reads the kernel, so it blocks.
+    /// Answers a query. Blocks while it reads the kernel.
     #[must_use]
     pub fn answer(&self, query: &DataplaneQuery) -> DataplaneAnswer {
         let progress = self.progress.borrow().clone();
@@ -100,7 +100,7 @@ impl Dataplane {
 
     fn reach(&self, asked: &ReachQuery) -> Result<ReachAnswer, String> {
         if self.mode == "dry-run" {
-            return Err("mode dry-run: no kernel has the rules, so nothing can be reached".to_owned());
+            return Err("cannot test connectivity in dry-run mode, which installs no rules".to_owned());
         }
         let facts = self.facts();
         let planned = self.shared.look(|view| reach::plan::plan(view, &facts, asked));
@@ -113,7 +113,7 @@ impl Dataplane {
         let service = self.shared.look(|view| service_of(view, &facts, packet.destination.ip()));
         let (revision, mut ways) =
             self.inspect.trace(std::slice::from_ref(&packet)).map_err(|error| error.to_string())?;
-        let Ways { intent, kernel } = ways.pop().ok_or("the packet left no trace")?;
+        let Ways { intent, kernel } = ways.pop().ok_or("tracing the packet returned no result")?;
         Ok(TraceAnswer {
             service: service.unwrap_or_default(),
             revision,
@@ -123,7 +123,7 @@ impl Dataplane {
     }
 }
 
-/// A packet out of its description.
+/// Parses and validates the packet that a query describes.
 fn packet(asked: &TraceQuery) -> Result<Packet, String> {
     let address = |text: &str| text.parse::<IpAddr>().map_err(|_| format!("{text:?} is not an address"));
     let (source, destination) = (address(&asked.source)?, address(&asked.destination)?);
@@ -162,14 +162,14 @@ fn to_wire(traced: Traced) -> TracedWire {
     }
 }
 
-/// The kernel leads elsewhere than it should, or with other shares.
+/// Returns whether the kernel sends the packet to other destinations than the desired rules, or in other proportions.
 fn differs(ways: &Ways, destination: SocketAddr) -> bool {
     let (intent, kernel) = (ways.intent.outcome(destination), ways.kernel.outcome(destination));
     intent.len() != kernel.len()
         || intent.iter().any(|(end, share)| kernel.get(end).is_none_or(|other| (share - other).abs() > SHARE))
 }
 
-/// The service that has an address.
+/// Returns the name of the Service that has a frontend at `address`.
 fn service_of(view: &NodeView, facts: &NodeFacts, address: IpAddr) -> Option<String> {
     let text = address.to_string();
     let zone = crate::plan::compile::zone(view, facts);
@@ -177,7 +177,8 @@ fn service_of(view: &NodeView, facts: &NodeFacts, address: IpAddr) -> Option<Str
     view.services.iter().find(|(_, service)| has(service)).map(|(name, _)| name.to_string())
 }
 
-/// Every address and port that a node serves, with its endpoints, and a packet of those that it is meant for.
+/// Returns the frontends that the node serves, up to a limit. Each comes with its endpoints and a sample packet from a
+/// source that it is meant to serve.
 #[must_use]
 pub fn frontends(view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
     let zone = crate::plan::compile::zone(view, facts);
@@ -218,17 +219,17 @@ fn of_plan(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<(Dataplane
     all
 }
 
-/// An address of a pod.
+/// Returns a sample source address for traffic from a pod.
 fn pod(facts: &NodeFacts, family: Family) -> IpAddr {
     facts.local_cidr(family).map_or_else(|| documentation(family), first)
 }
 
-/// An address outside of the cluster that source ranges admit.
+/// Returns a sample source address outside the cluster that the Service's source ranges allow.
 fn stranger(plan: &PortPlan, family: Family) -> IpAddr {
     plan.source_ranges.first().map_or_else(|| documentation(family), |net| first(*net))
 }
 
-/// Nobody has it (RFC 5737, RFC 3849).
+/// Returns an address reserved for documentation (RFC 5737, RFC 3849), which no real host has.
 fn documentation(family: Family) -> IpAddr {
     match family {
         Family::V4 => IpAddr::from([203, 0, 113, 250]),
@@ -245,7 +246,7 @@ fn cut(mut rules: String) -> String {
         let end = rules[..RULES_BYTES].rfind('\n').unwrap_or(0);
         let left = rules[end..].lines().count();
         rules.truncate(end);
-        rules.push_str(&format!("\n# {left} more lines; look on the node with iptables-save or nft list ruleset\n"));
+        rules.push_str(&format!("\n# {left} more lines truncated; run iptables-save or nft list ruleset on the node\n"));
     }
     rules
 }

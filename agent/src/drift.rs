@@ -1,13 +1,13 @@
-//! Drift that was repaired and no server was told of yet. Bounded: the first names, and how many there were.
+//! Accumulates repaired drift until it is reported to a server. Only the first few names and a total count are stored.
 
 use fairlead_proto::v1::DriftReport;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Names kept between two reports.
+/// Maximum number of names in one report.
 pub const NAMES: usize = 20;
 
-/// The report that is due.
+/// The pending [`DriftReport`], written by the reconciler and sent by the sync task.
 #[derive(Default)]
 pub struct Drifts {
     due: Mutex<DriftReport>,
@@ -15,7 +15,7 @@ pub struct Drifts {
 }
 
 impl Drifts {
-    /// So much was repaired; these are the first names.
+    /// Records `count` repairs, of which `names` describes the first few.
     pub fn note(&self, names: Vec<String>, count: u64) {
         let mut due = self.lock();
         due.count += count;
@@ -25,13 +25,13 @@ impl Drifts {
         self.changed.notify_one();
     }
 
-    /// Takes the report, if one is due.
+    /// Takes the pending report, or returns `None` if nothing was repaired.
     #[must_use]
     pub fn take(&self) -> Option<DriftReport> {
         Some(std::mem::take(&mut *self.lock())).filter(|report| report.count > 0)
     }
 
-    /// A report that didn't leave is due again.
+    /// Requeues a report that could not be sent, merging it with any newer repairs.
     pub fn put_back(&self, report: DriftReport) {
         let mut due = self.lock();
         let later = std::mem::replace(&mut *due, report);
@@ -42,7 +42,7 @@ impl Drifts {
         self.changed.notify_one();
     }
 
-    /// When a report may be due.
+    /// Waits until a report may be pending.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_names_are_a_few_and_a_count() {
+    fn truncates_names_and_merges_requeued_report() {
         let drifts = Drifts::default();
         assert_eq!(drifts.take(), None);
         drifts.note((0..NAMES + 3).map(|n| format!("rule {n}")).collect(), 25);

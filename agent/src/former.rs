@@ -1,6 +1,7 @@
-//! Chain prefixes that this host's agent used before: with another `--chain-prefix` the old chains would go on serving what was.
+//! Records the chain prefixes that the agent has used on this host. Without this record, changing `--chain-prefix`
+//! would leave the old chains serving stale endpoints.
 //!
-//! INVARIANT: a prefix is noted before the first chain under it is made, and forgotten after the last one is gone.
+//! Invariant: a prefix is recorded before its first chain is created, and dropped only after its last chain is deleted.
 
 use crate::plan::Names;
 use fairlead_proto::tls::write_private;
@@ -9,17 +10,17 @@ use std::path::{Path, PathBuf};
 
 const FILE: &str = "chain-prefixes";
 
-/// Every prefix that may have chains.
+/// Every prefix that may have chains in the kernel.
 #[derive(Clone, Debug)]
 pub(crate) struct Former {
     path: PathBuf,
     current: Names,
-    /// Those of earlier runs.
+    /// The prefixes of earlier runs, excluding the current one.
     pub names: Vec<Names>,
 }
 
 impl Former {
-    /// What a state directory says, beside the prefix of now.
+    /// Reads the prefixes recorded in `state_dir`. A missing or unreadable file counts as empty.
     pub fn read(state_dir: &Path, current: &Names) -> Self {
         let path = state_dir.join(FILE);
         let text = std::fs::read_to_string(&path).unwrap_or_default();
@@ -28,19 +29,19 @@ impl Former {
         Self { path, current: current.clone(), names }
     }
 
-    /// Notes them all, with that of now.
+    /// Writes the previous prefixes and the current one to the state directory.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails if the file cannot be written.
     pub fn note(&self) -> io::Result<()> {
         let prefixes = self.names.iter().chain([&self.current]).map(|one| format!("{}\n", one.prefix()));
         write_private(&self.path, &prefixes.collect::<String>())
     }
 
-    /// Their chains are gone.
+    /// Drops the previous prefixes from the record. Call this once their chains are deleted.
     ///
     /// # Errors
-    /// The disk's.
+    /// Fails if the file cannot be written.
     pub fn forget(&mut self) -> io::Result<()> {
         self.names.clear();
         self.note()
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_remembered_until_its_chains_are_gone() {
+    fn retains_previous_prefixes_until_cleared() {
         let directory = tempfile::tempdir().unwrap();
         let read = |prefix: &str| Former::read(directory.path(), &Names::new(prefix).unwrap());
         let prefixes = |former: &Former| former.names.iter().map(|one| one.prefix().to_owned()).collect::<Vec<_>>();
@@ -61,7 +62,7 @@ mod tests {
         first.note().unwrap();
         assert_eq!(prefixes(&read("KUBE")), [""; 0]);
         read("FOO").note().unwrap();
-        // Killed before anything was removed, and started with a third one.
+        // The agent was killed before it removed any chains, and restarts with a third prefix.
         let mut third = read("BAR");
         assert_eq!(prefixes(&third), ["KUBE", "FOO"]);
         third.forget().unwrap();

@@ -1,8 +1,10 @@
-//! Answers load balancers that ask, at a service's `healthCheckNodePort`, whether this node has endpoints of it.
+//! Serves each Service's `healthCheckNodePort`, where load balancers check whether this node has local endpoints.
 //!
-//! As kube-proxy answers: 200 with a local ready endpoint, else 503; 503 too while the kernel refuses the rules. The count
-//! is in the body and in `X-Load-Balancing-Endpoint-Weight`. What to answer is a pure function of the view.
-//! INVARIANT: a port is open while some service of the view asks for it, and no longer.
+//! Responses match kube-proxy's: 200 if there is a local ready endpoint, otherwise 503. The status is also 503 before
+//! the first rules are installed and while the kernel rejects them. The endpoint count, which depends only on the view,
+//! is in the body and in `X-Load-Balancing-Endpoint-Weight`.
+//!
+//! Invariant: a port is open only while a Service in the view requests it.
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
@@ -24,25 +26,25 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// Wait before a port that somebody else has is tried again.
+/// Delay before retrying a port that could not be bound.
 const RETRY: Duration = Duration::from_secs(10);
-/// Connections to one port at once; whoever comes then waits.
+/// Maximum concurrent connections per port. Further clients wait in the accept queue.
 const MAX_CONNECTIONS: usize = 64;
-/// A request's head must be there within this.
+/// Time limit for receiving the request headers.
 const HEAD_WITHIN: Duration = Duration::from_secs(5);
-/// Then a connection is closed.
+/// Time after which a connection is closed.
 const CONNECTION_LIFE: Duration = Duration::from_secs(30);
-/// Bytes of a request's head.
+/// Maximum size of the request headers.
 const MAX_HEAD: usize = 16 * 1024;
 
-/// What a port answers.
+/// The Service and local endpoint count that one port reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Check {
     service: NamespacedName,
     local: usize,
 }
 
-/// The port at which a service's checks are answered, and its ready endpoints on a node.
+/// Returns a Service's health check port and its number of ready endpoints on `node`, or `None` if it has no such port.
 #[must_use]
 pub fn check(service: &ServiceView, node: &str) -> Option<(u16, usize)> {
     let port = u16::try_from(service.item().health_check_node_port).ok().filter(|port| *port != 0)?;
@@ -50,25 +52,25 @@ pub fn check(service: &ServiceView, node: &str) -> Option<(u16, usize)> {
     Some((port, here.map(|one| one.address).collect::<BTreeSet<_>>().len()))
 }
 
-/// The answers, kept at the newest view.
+/// The task that keeps the health check listeners in sync with the view.
 pub struct HealthChecks {
     shared: Arc<Shared>,
     node: String,
     progress: watch::Receiver<Progress>,
     namespace: Option<PathBuf>,
-    /// Services that ask for a port.
+    /// The port and local endpoint count of each Service that has a health check port.
     asking: BTreeMap<NamespacedName, (u16, usize)>,
     open: BTreeMap<u16, Open>,
 }
 
-/// A port that is answered; dropped, it is closed.
+/// An open health check port. Dropping it closes the port.
 struct Open {
     check: watch::Sender<Check>,
     _closes: DropGuard,
 }
 
 impl HealthChecks {
-    /// Makes the task of a node, whose ports are in a network namespace.
+    /// Creates the task for `node`. Ports are opened in `namespace`, or in the process's own if that is `None`.
     #[must_use]
     pub fn new(
         shared: Arc<Shared>,
@@ -79,7 +81,7 @@ impl HealthChecks {
         Self { shared, node, progress, namespace, asking: BTreeMap::new(), open: BTreeMap::new() }
     }
 
-    /// Answers until cancelled.
+    /// Serves health checks until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         let mut version = self.shared.subscribe();
         loop {
@@ -93,11 +95,11 @@ impl HealthChecks {
         }
     }
 
-    /// Opens, closes and updates ports. False: one couldn't be opened.
+    /// Opens, closes and updates ports to match the view. Returns `false` if a port could not be opened.
     fn follow(&mut self) -> bool {
         let Self { asking, node, .. } = self;
         self.shared.take_for_checks(|view, touched| {
-            // Not a filter on all of them: a change costs what it touches.
+            // Visit only the changed Services, so that the cost does not grow with the view.
             let all = touched.all.then(|| view.services.keys()).into_iter().flatten();
             asking.retain(|name, _| !touched.all || view.services.contains_key(name));
             for name in touched.services.iter().chain(all) {
@@ -107,7 +109,7 @@ impl HealthChecks {
                 };
             }
         });
-        // Of two services with one port (that can't be allocated) the first by name has it.
+        // Allocation prevents two Services from sharing a port. If they do anyway, the first by name wins.
         let mut wanted: BTreeMap<u16, Check> = BTreeMap::new();
         for (service, (port, local)) in &self.asking {
             wanted.entry(*port).or_insert_with(|| Check { service: service.clone(), local: *local });
@@ -125,7 +127,7 @@ impl HealthChecks {
                     }
                     Err(error) => {
                         complete = false;
-                        tracing::error!(port, service = %check.service, %error, "health checks can't be answered at this port");
+                        tracing::error!(port, service = %check.service, %error, "failed to listen on the health check NodePort; will retry");
                     }
                 },
             }
@@ -135,7 +137,7 @@ impl HealthChecks {
 
     fn listen(&self, port: u16) -> Result<tokio::net::TcpListener, KernelError> {
         let opened = in_namespace(self.namespace.as_deref(), move || {
-            // Both families at once; a host without IPv6 has one.
+            // Prefer a dual-stack socket, and fall back to IPv4 on hosts without IPv6.
             let any =
                 [SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)), SocketAddr::from((Ipv4Addr::UNSPECIFIED, port))];
             let listener = TcpListener::bind(&any[..])?;
@@ -143,7 +145,7 @@ impl HealthChecks {
             Ok::<_, std::io::Error>(listener)
         })?;
         let opened = opened.and_then(tokio::net::TcpListener::from_std);
-        opened.map_err(|source| KernelError::Run { program: format!("a listener at port {port}"), source })
+        opened.map_err(|source| KernelError::Run { program: format!("a listener on port {port}"), source })
     }
 
     fn serve(&self, listener: tokio::net::TcpListener, check: Check) -> Open {
@@ -156,7 +158,8 @@ impl HealthChecks {
     }
 }
 
-/// Answers at a port that anybody may reach: so many connections at once, each for so long.
+/// Accepts connections until `closed` is cancelled. The port is open to untrusted clients, so both the number and the
+/// lifetime of connections are limited.
 async fn accept(listener: tokio::net::TcpListener, router: Router, closed: CancellationToken) {
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut builder = auto::Builder::new(TokioExecutor::new()).http1_only();
@@ -168,7 +171,7 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, closed: Cance
             accepted = listener.accept() => accepted,
         };
         let Ok((stream, _)) = accepted else {
-            // Most often there are no file descriptors left.
+            // Usually out of file descriptors, so back off instead of spinning.
             tokio::time::sleep(HEAD_WITHIN / 50).await;
             continue;
         };

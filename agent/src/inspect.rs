@@ -1,4 +1,5 @@
-//! What can be said of a kernel beside its desired rules, whatever its plane: rules as text, drift by name, packets' ways.
+//! Inspects the kernel independently of the data plane: renders its rules, diffs them against the desired rules and
+//! traces packets through both.
 
 use crate::kernel::KernelError;
 use crate::plan::trace::{Packet, Traced};
@@ -7,45 +8,45 @@ use crate::witness::{Reader, Unread};
 use fairlead_proto::v1::DataplaneDiff;
 use std::collections::BTreeSet;
 
-/// Names in one answer.
+/// Maximum number of differences named in one response.
 const NAMES: usize = 1_000;
-/// More packets than this are followed once only where no rule differs.
+/// Above this many packets, the desired rules are traced separately only if the kernel differs from them.
 const MANY: usize = 100;
 
-/// A packet's way through the rules as they should be, and as the kernel holds them.
+/// The traces of one packet through the desired rules and through the kernel's rules.
 pub struct Ways {
-    /// As they should be.
+    /// The trace through the desired rules.
     pub intent: Traced,
-    /// As they are.
+    /// The trace through the rules read from the kernel.
     pub kernel: Traced,
 }
 
-/// Looks at a kernel; blocks.
+/// Read-only access to a kernel's rules. All methods block.
 pub trait Inspect: Send + Sync {
-    /// Its rules as text.
+    /// Renders the kernel's rules as text.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be read.
+    /// Returns [`KernelError`] if the kernel cannot be read.
     fn rules(&self) -> Result<String, KernelError>;
 
-    /// What differs from the desired rules.
+    /// Returns the differences between the kernel and the desired rules.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns [`Unread`] if no consistent read was possible.
     fn diff(&self) -> Result<DataplaneDiff, Unread>;
 
-    /// Follows packets; beside them the revision of the desired rules.
+    /// Traces `packets`. Returns the revision of the desired rules and one result per packet.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns [`Unread`] if no consistent read was possible.
     fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<Ways>), Unread>;
 }
 
-/// Looks at a kernel of some plane.
+/// Implements [`Inspect`] for the data plane `P`.
 pub struct Inspector<P: Plane> {
-    /// Reads it.
+    /// Reads the kernel together with the desired rules.
     pub reader: Reader<P>,
-    /// The node.
+    /// The node's facts, for rendering rules.
     pub facts: NodeFacts,
 }
 
@@ -62,7 +63,8 @@ impl<P: Plane> Inspect for Inspector<P> {
         };
         let (mut wrong, mut revision) = differences()?;
         if !wrong.is_empty() {
-            // The kernel does not flag every dump that skipped an entry, for example while it resizes a hash table.
+            // Report only what two reads agree on. The kernel does not flag every dump that skipped an entry, for
+            // example while it resizes a hash table.
             let first: BTreeSet<String> = wrong.into_iter().collect();
             (wrong, revision) = differences()?;
             wrong.retain(|name| first.contains(name));

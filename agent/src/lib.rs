@@ -1,8 +1,9 @@
-//! The agent of one node: keeps its kernel's rules at the newest view of the cluster, and reports its pods.
+//! The node agent: programs the kernel from the latest view of the cluster and reports the status of the node's pods.
 //!
-//! `sync` folds what servers send into the view, `reconcile` brings the kernel to it, `probe` watches the node's pods.
-//! What a rule says is decided in `plan` alone, what a kernel does in `kernel`. INVARIANT: losing the servers, and
-//! stopping or restarting the agent, removes no rule.
+//! `sync` applies the servers' deltas to the view, `reconcile` updates the kernel to match it, and `probe` runs the
+//! pods' probes. Only `plan` decides what the rules contain, and `kernel` installs them.
+//!
+//! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
 mod audit;
 pub mod book;
@@ -69,60 +70,63 @@ use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// How long tasks may take to end.
+/// Time that tasks get to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
-/// Words to the loop that wait.
+/// Capacity of the queue of read requests to the reconcile loop.
 const ASKS: usize = 4;
 
-/// Why an agent doesn't start, or ended.
+/// An error that prevents the agent from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// A setting is wrong.
+    /// The configuration is invalid.
     #[error("{0}")]
     Config(String),
-    /// The chain prefix is wrong.
+    /// The chain prefix is invalid.
     #[error(transparent)]
     Prefix(#[from] InvalidPrefix),
-    /// It may not change packet filters.
+    /// The process lacks the privileges to change packet filters. The field names the operation.
     #[error("{0} needs root or the capability CAP_NET_ADMIN: run as root, or with --mode dry-run")]
     Unprivileged(&'static str),
-    /// Nothing would stay removed.
-    #[error("an agent runs here and would put everything back: stop it first (systemctl stop fairlead-agent)")]
+    /// Cleanup was requested while an agent is running, which would restore the rules.
+    #[error("an agent is running on this host and would restore the rules; stop it first (systemctl stop fairlead-agent)")]
     Running,
-    /// Somebody else keeps chains of our names.
+    /// Another program manages iptables chains with the same prefix.
     #[error(
-        "chains named {prefix}-SERVICES and the like are already kept by {owner} on this node: stop it and remove them \
-         (kube-proxy --cleanup), or give this agent's chains another name with --chain-prefix"
+        "{prefix}-SERVICES and related chains are already managed by {owner} on this node; stop it and remove \
+             its chains (kube-proxy --cleanup), or choose another prefix with --chain-prefix"
     )]
     Foreign {
-        /// The prefix.
+        /// The conflicting chain prefix.
         prefix: String,
-        /// Who, as far as it can be told.
+        /// The likely owner of the chains.
         owner: &'static str,
     },
-    /// The kernel.
+    /// Reading or programming the kernel failed.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// The state directory.
+    /// The state directory is unusable.
     #[error(transparent)]
     State(#[from] StateError),
-    /// Its certificate.
-    #[error("the certificate of this node can't be used: {0}")]
+    /// The node certificate could not be loaded.
+    #[error("failed to load the node certificate: {0}")]
     Certificate(#[from] std::io::Error),
-    /// A task ended.
+    /// A task exited unexpectedly.
     #[error(transparent)]
     Ended(#[from] Ended),
 }
 
-/// Runs an agent until cancelled. Its rules stay when it ends.
+/// Runs an agent until `cancel` is cancelled. Its rules stay in the kernel afterwards.
 ///
-/// Shutdown: 1. the stream ends, the servers count this node's silence; 2. a change that the kernel is at is finished;
-/// 3. probes end; 4. the state directory is unlocked. Nothing is removed.
+/// At shutdown:
+/// 1. The sync stream closes, and the node's lease starts to run out.
+/// 2. A kernel update in progress completes.
+/// 3. Probes stop.
+/// 4. The state directory is unlocked.
 ///
 /// # Errors
-/// [`AgentError`]: at the start whatever keeps it from starting, later a task that ended unasked.
+/// Returns [`AgentError`] if the agent cannot start or a task exits unexpectedly.
 pub fn run(config: Config, cancel: CancellationToken) -> BoxFuture<'static, Result<(), AgentError>> {
-    // Boxed, so that it is compiled with this crate and not anew with each program that runs it.
+    // Boxed so that the future is compiled once in this crate, not in every program that calls it.
     Box::pin(start(config, cancel))
 }
 
@@ -171,7 +175,7 @@ async fn start(config: Config, cancel: CancellationToken) -> Result<(), AgentErr
     }
 }
 
-/// An agent that knows all it needs, but for its kernel.
+/// Everything needed to start the agent's tasks, except the kernel backend.
 struct Start {
     config: Config,
     store: Store,
@@ -190,10 +194,10 @@ impl Start {
         if mode != "dry-run"
             && let Err(error) = former.note()
         {
-            tracing::warn!(%error, "the chain prefix can't be noted: with another --chain-prefix these chains would be left behind");
+            tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
         }
         let standing = config.standing.clone();
-        tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "agent starts");
+        tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
         let shared = Arc::new(Shared::new(loaded.view, ClusterFacts::from(&facts)));
         let (progress, served) = watch::channel(Progress::default());
         standing.programs(mode, served.clone());
@@ -240,7 +244,8 @@ impl Start {
     }
 }
 
-/// Starts to look for workloads of this host, if that is wanted; what it says of them.
+/// Starts workload discovery if it is configured. Returns `sync`, set up to send the workload report, and a receiver of
+/// the discovered workloads.
 fn look_for_workloads(
     sync: Sync,
     (config, shared, published): (&Config, &Arc<Shared>, watch::Sender<PublishedBySource>),
@@ -268,12 +273,12 @@ fn look_for_workloads(
     Ok((sync.sharing(report, channel), told))
 }
 
-/// Removes every rule, chain, table, set, virtual server, address and route of ours from this host, and restores the
-/// host settings that the agent changed.
+/// Removes every rule, chain, table, set, virtual server, address and route that the agent created on this host, and
+/// restores the host settings that it changed.
 ///
 /// # Errors
-/// [`AgentError`]; [`AgentError::Foreign`] if the chains of that prefix aren't ours, [`AgentError::Running`] if an agent has
-/// this state directory.
+/// Returns [`AgentError::Foreign`] if another program owns the chains with that prefix, [`AgentError::Running`] if an
+/// agent is using `state_dir`, or another [`AgentError`] if the removal fails.
 pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentError> {
     let names = Names::new(chain_prefix)?;
     if !privilege::may_program() {
@@ -293,21 +298,21 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
 
 fn check(config: &Config) -> Result<(), AgentError> {
     if config.node_name.is_empty() {
-        return Err(AgentError::Config("an agent needs a name: --node-name".to_owned()));
+        return Err(AgentError::Config("the node name is empty; set --node-name".to_owned()));
     }
     if config.servers.is_empty() {
-        return Err(AgentError::Config("an agent needs its servers: --server host:7400,host:7400,…".to_owned()));
+        return Err(AgentError::Config("no servers configured; set --server HOST:7400[,HOST:7400...]".to_owned()));
     }
     if config.renew_seconds == 0 || config.grace_seconds <= config.renew_seconds {
         return Err(AgentError::Config(
-            "--grace-seconds must be more than --renew-seconds, and that more than 0".to_owned(),
+            "--renew-seconds must be at least 1, and --grace-seconds must be greater than --renew-seconds".to_owned(),
         ));
     }
     Ok(())
 }
 
-/// The node's address: as told, or by the route to a server, or (a server's name may be resolved by the very services
-/// that this agent keeps) as the last view has it.
+/// Returns the node's address: the configured one, else the source address towards a server, else the one in the saved
+/// view. The last fallback matters when resolving a server's name depends on Services that this agent programs.
 async fn node_ip(config: &Config, view: &NodeView) -> Result<IpAddr, AgentError> {
     if let Some(ip) = config.node_ip {
         return Ok(ip);
@@ -315,14 +320,14 @@ async fn node_ip(config: &Config, view: &NodeView) -> Result<IpAddr, AgentError>
     let known = view.nodes.get(&config.node_name).and_then(|node| node.addresses.first()?.parse().ok());
     match (route_source(&config.servers).await, known) {
         (Err(error), Some(ip)) => {
-            tracing::warn!(%error, %ip, "taking the address that this node had before");
+            tracing::warn!(%error, %ip, "failed to detect the node address; using the saved one");
             Ok(ip)
         }
         (found, _) => found,
     }
 }
 
-/// The address that this host uses towards the first server that has a route.
+/// Returns this host's source address towards the first server that it has a route to.
 async fn route_source(servers: &[String]) -> Result<IpAddr, AgentError> {
     let mut last = String::new();
     for server in servers {
@@ -331,7 +336,7 @@ async fn route_source(servers: &[String]) -> Result<IpAddr, AgentError> {
             let target = tokio::net::lookup_host(server)
                 .await?
                 .next()
-                .ok_or_else(|| std::io::Error::other("it has no address"))?;
+                .ok_or_else(|| std::io::Error::other("the name resolves to no address"))?;
             let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
             let socket = UdpSocket::bind(local).await?;
             // Nothing is sent: connecting a UDP socket only chooses the route.
@@ -344,11 +349,12 @@ async fn route_source(servers: &[String]) -> Result<IpAddr, AgentError> {
         }
     }
     Err(AgentError::Config(format!(
-        "can't tell this node's address from the route to a server ({last}): say --node-ip"
+        "failed to detect the node address from the route to a server ({last}); set --node-ip"
     )))
 }
 
-/// Where others reach what listens there: at the node's address if it listens everywhere. Empty: only this host does.
+/// Returns the address at which other hosts reach a listener. A wildcard address is replaced by `node_ip`. The result
+/// is empty if the listener is reachable only from this host.
 fn reached(listening: SocketAddr, node_ip: IpAddr) -> String {
     match listening.ip() {
         ip if ip.is_loopback() && !node_ip.is_loopback() => String::new(),
@@ -382,7 +388,7 @@ mod tests {
     use fairlead_proto::v1::{NodeDelta, NodeItem};
 
     #[tokio::test]
-    async fn the_nodes_address_is_the_last_views_if_no_server_can_be_resolved() {
+    async fn node_ip_falls_back_to_saved_view() {
         let config =
             Config { node_name: "n".into(), servers: vec!["no.such.host.invalid:1".into()], ..Config::default() };
         let mut view = NodeView::default();
@@ -394,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn metrics_are_told_where_others_reach_them() {
+    fn advertises_reachable_metrics_address() {
         for (listening, node, told) in [
             ("0.0.0.0:7491", "10.0.0.21", "10.0.0.21:7491"),
             ("[::]:7491", "2001:db8::1", "[2001:db8::1]:7491"),
@@ -407,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_config_that_can_not_work_is_refused_before_anything_is_touched() {
+    async fn rejects_invalid_config_before_starting() {
         let good = || Config {
             node_name: "n".into(),
             servers: vec!["127.0.0.1:1".into()],

@@ -1,27 +1,29 @@
-//! The agent's metrics: their fixed names, and what they say; those that kube-proxy has keep its names, so that its
-//! dashboards work. docs/metrics.md lists them for people; a test keeps the two, and what a running agent shows, the same.
+//! Names and help texts of the agent's metrics.
+//!
+//! Metrics that kube-proxy also has use its names, so that its dashboards work. A test checks this table against
+//! `docs/metrics.md` and against what a running agent exports.
 
 use fairlead_proto::metric::{Metric, counter, gauge, histogram};
 use std::time::SystemTime;
 
 /// Every metric of an agent.
 pub const METRICS: &[Metric] = &[
-    gauge("fairlead_build_info", "1; its label says the version."),
-    histogram("kubeproxy_sync_proxy_rules_duration_seconds", "Time to bring the kernel to a view."),
-    gauge("kubeproxy_sync_proxy_rules_last_timestamp_seconds", "When the kernel was last brought to a view."),
-    gauge("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds", "When a change of the view last came."),
-    counter("kubeproxy_sync_proxy_rules_service_changes_total", "Services that a change of the view touched."),
-    gauge("fairlead_agent_applied_revision", "Revision that the kernel serves."),
-    gauge("fairlead_agent_connected", "1 while a stream to a server is open."),
-    gauge("fairlead_certificate_expiry_timestamp_seconds", "When a certificate ends, by what it is for."),
-    counter("fairlead_agent_sync_failures_total", "Changes that the kernel refused; they are tried again."),
-    counter("fairlead_agent_drift_total", "Rules that others changed, and that were repaired."),
-    counter("fairlead_agent_stream_ends_total", "Streams to servers that ended."),
+    gauge("fairlead_build_info", "Always 1. The version label holds the Fairlead version."),
+    histogram("kubeproxy_sync_proxy_rules_duration_seconds", "Time taken to sync the kernel rules with the view."),
+    gauge("kubeproxy_sync_proxy_rules_last_timestamp_seconds", "Unix time of the last successful sync of the kernel rules."),
+    gauge("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds", "Unix time at which a sync of the kernel rules was last queued."),
+    counter("kubeproxy_sync_proxy_rules_service_changes_total", "Service changes processed."),
+    gauge("fairlead_agent_applied_revision", "Revision that is programmed in the kernel."),
+    gauge("fairlead_agent_connected", "1 if the agent is connected to a server, otherwise 0."),
+    gauge("fairlead_certificate_expiry_timestamp_seconds", "Expiry time of a certificate as a Unix timestamp, by purpose."),
+    counter("fairlead_agent_sync_failures_total", "Failed syncs of the kernel rules. They are retried."),
+    counter("fairlead_agent_drift_total", "Repairs of rules that were changed outside the agent."),
+    counter("fairlead_agent_stream_ends_total", "Streams to a server that ended or failed to open."),
     counter("fairlead_agent_flows_forgotten_total", "Conntrack entries deleted because their endpoint is gone."),
-    histogram("fairlead_agent_flows_look_seconds", "Time of one look through conntrack."),
+    histogram("fairlead_agent_flows_look_seconds", "Duration of one scan of the conntrack table."),
 ];
 
-/// Now, as timestamps in metrics are.
+/// Returns the current Unix time in seconds, for timestamp metrics.
 #[must_use]
 pub fn now() -> f64 {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64())

@@ -1,4 +1,4 @@
-//! Which data plane this host gets, whose chains those are that are there already, and what another mode left behind.
+//! Selects the data plane, checks who owns existing chains, and removes the rules that other modes left behind.
 
 use crate::AgentError;
 use crate::config::Mode;
@@ -17,22 +17,22 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// From another mode's takeover to the first look at connections that IPVS carries: handshakes have ended by then.
+/// Delay between another mode taking over and the first listing of IPVS connections, so that handshakes can complete.
 const HANDSHAKES: Duration = Duration::from_secs(3);
-/// Between two such looks.
+/// Interval between listings of IPVS connections while they drain.
 const DRAIN_EVERY: Duration = Duration::from_secs(1);
 
-/// The mode that a host, or a network namespace, gets. `auto` is nftables where kernel and `nft` take our rules, else IPVS
-/// where the kernel has it, else iptables; the log says why.
+/// Resolves `mode` for this host, or for `namespace` if given. `auto` selects nftables if the kernel and `nft` accept
+/// the agent's rules, else IPVS if the kernel supports it, else iptables, and logs the reason.
 ///
 /// # Errors
-/// [`AgentError`] if the mode can't be had.
+/// Returns [`AgentError`] if the requested mode is unavailable.
 pub async fn resolve(mode: Mode, namespace: Option<PathBuf>) -> Result<Mode, AgentError> {
     let may = may_program();
     match mode {
         Mode::DryRun => Ok(Mode::DryRun),
         Mode::Auto if !may => {
-            tracing::info!("mode auto: dry-run, since packet filters need root or CAP_NET_ADMIN");
+            tracing::info!("mode auto: selected dry-run because installing rules needs root or CAP_NET_ADMIN");
             Ok(Mode::DryRun)
         }
         Mode::Ipvs if !may => Err(AgentError::Unprivileged("mode ipvs")),
@@ -55,24 +55,25 @@ async fn automatic(namespace: Option<PathBuf>) -> Mode {
     let inside = namespace.clone();
     let no_nftables = match blocking(move || Ok(Nftables::new(inside).check()?)).await {
         Ok(()) => {
-            tracing::info!("mode auto: nftables, which this kernel has");
+            tracing::info!("mode auto: selected nftables");
             return Mode::Nftables;
         }
         Err(error) => error,
     };
     match blocking(move || Ok(Ipvs::new(namespace).check()?)).await {
         Ok(()) => {
-            tracing::info!(nftables = %no_nftables, "mode auto: ipvs, since nftables can't be used");
+            tracing::info!(nftables = %no_nftables, "mode auto: selected ipvs because nftables is unavailable");
             Mode::Ipvs
         }
         Err(no_ipvs) => {
-            tracing::info!(nftables = %no_nftables, ipvs = %no_ipvs, "mode auto: iptables, since no other can be used");
+            tracing::info!(nftables = %no_nftables, ipvs = %no_ipvs, "mode auto: selected iptables because nftables and ipvs are unavailable");
             Mode::Iptables
         }
     }
 }
 
-/// Refuses to share chains with a kube-proxy. Chains without our marker are ours only if we have kept a view before.
+/// Fails if another program, such as kube-proxy, owns the chains. Chains without the agent's marker count as its own
+/// only if it has a saved view.
 pub(crate) fn check_owner(kernel: &dyn Kernel<IptablesPlane>, names: &Names, had_view: bool) -> Result<(), AgentError> {
     match kernel.observe()?.owner(names) {
         Owner::Unmarked if had_view => Ok(()),
@@ -83,13 +84,15 @@ pub(crate) fn check_owner(kernel: &dyn Kernel<IptablesPlane>, names: &Names, had
 fn foreign(owner: Owner, names: &Names) -> Result<(), AgentError> {
     let owner = match owner {
         Owner::Nobody | Owner::Us => return Ok(()),
-        Owner::KubeProxy => "a kube-proxy",
-        Owner::Unmarked => "somebody else, probably a kube-proxy,",
+        Owner::KubeProxy => "kube-proxy",
+        Owner::Unmarked => "another program, probably kube-proxy,",
     };
     Err(AgentError::Foreign { prefix: names.prefix().to_owned(), owner })
 }
 
-/// Removes what is ours of every mode, also under `former` prefixes; blocks. A mode whose program isn't installed has left nothing.
+/// Removes the agent's rules in every mode, including chains under `previous_prefixes`. Blocks.
+///
+/// A mode whose program is not installed is assumed to have left nothing.
 pub(crate) fn clean_all(namespace: Option<&Path>, names: &Names, former: &[Names]) -> Result<(), AgentError> {
     let ipvs = Ipvs::new(namespace.map(Path::to_owned));
     if ipvs.is_here() {
@@ -97,7 +100,8 @@ pub(crate) fn clean_all(namespace: Option<&Path>, names: &Names, former: &[Names
     }
     let tables = installed(clean_nftables(namespace))?;
     let chains = clean(&Iptables::new(names.clone()).in_namespace(namespace.map(Path::to_owned)), names);
-    // Of these the one above is none: it also forgets the flows, which nobody carries on.
+    // Passing "iptables" skips the current chains. `clean` above removed those, together with their conntrack entries,
+    // which no other mode takes over.
     installed(clean_left("iptables", namespace, (names, former)))?;
     match chains {
         Err(AgentError::Kernel(KernelError::Missing { .. })) if tables => Ok(()),
@@ -105,6 +109,7 @@ pub(crate) fn clean_all(namespace: Option<&Path>, names: &Names, former: &[Names
     }
 }
 
+/// Maps success to `true` and a missing program to `false`.
 fn installed(done: Result<(), AgentError>) -> Result<bool, AgentError> {
     match done {
         Ok(()) => Ok(true),
@@ -113,10 +118,10 @@ fn installed(done: Result<(), AgentError>) -> Result<bool, AgentError> {
     }
 }
 
-/// Removes every chain and rule under a prefix from an iptables kernel, and nothing else; blocks.
+/// Removes the agent's iptables chains and rules under one prefix, and nothing else. Blocks.
 ///
 /// # Errors
-/// [`AgentError::Foreign`] if those chains aren't ours.
+/// Returns [`AgentError::Foreign`] if another program owns those chains.
 pub fn clean(kernel: &dyn Kernel<IptablesPlane>, names: &Names) -> Result<(), AgentError> {
     let (ops, owner) = sweeping(kernel, names)?;
     foreign(owner, names)?;
@@ -131,7 +136,8 @@ fn sweeping(kernel: &dyn Kernel<IptablesPlane>, names: &Names) -> Result<(Vec<Op
     let owner = observed.owner(names);
     let mut ops = iptables::diff::cleanup(&observed, names);
     if owner == Owner::Nobody {
-        // The marker goes with the nat table's other chains: some without it are a kubelet's (KUBE-MARK-MASQ).
+        // The marker is deleted together with the other nat chains, so nat chains that exist without it are a kubelet's
+        // (such as KUBE-MARK-MASQ).
         ops.retain(|op| op.space().is_some_and(|space| space.table == Table::Filter));
     }
     Ok((ops, owner))
@@ -146,7 +152,8 @@ fn clean_nftables(namespace: Option<&Path>) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Once this mode serves, removes what another mode of ours left; established connections stay where they are.
+/// Waits until `mode` has installed its rules, then removes those of other modes and previous chain prefixes.
+/// Established connections are not disturbed. Returns only when cancelled.
 pub(crate) async fn sweep_others(
     mode: &'static str,
     (namespace, names, mut former): (Option<PathBuf>, Names, Former),
@@ -166,13 +173,13 @@ pub(crate) async fn sweep_others(
             }
             installed(clean_left(mode, inside.as_deref(), (&names, &former.names)))?;
             if let Err(error) = former.forget() {
-                tracing::warn!(%error, "chain prefixes can't be noted");
+                tracing::warn!(%error, "failed to update the recorded chain prefixes");
             }
             Ok(())
         });
         let nothing = mode == "dry-run";
         if let Err(error) = if nothing { Ok(()) } else { swept.await } {
-            tracing::error!(%error, "what another mode left can't be removed");
+            tracing::error!(%error, "failed to remove the rules of a previous mode");
         }
         if !nothing && mode != "ipvs" {
             tokio::select! {
@@ -184,15 +191,16 @@ pub(crate) async fn sweep_others(
     cancel.cancelled().await;
 }
 
-/// Connections through IPVS go on there until they end: neither rules nor connection tracking could take them over.
+/// Removes leftover IPVS state as its connections close. They must stay on IPVS until then, because neither rules nor
+/// conntrack can take them over.
 async fn drain_ipvs(namespace: Option<PathBuf>) {
     let inside = namespace.clone();
     if !matches!(blocking(move || Ok(Ipvs::new(inside).is_here())).await, Ok(true)) {
         return;
     }
-    tracing::info!("removing what mode ipvs left, as its connections end");
+    tracing::info!("draining connections of the previous ipvs mode before removing its virtual servers");
     let mut wait = HANDSHAKES;
-    // None is added: new ones go by the mode that serves.
+    // This set only shrinks, because the active mode handles new connections.
     let mut live: Option<BTreeSet<Connection>> = None;
     loop {
         tokio::time::sleep(wait).await;
@@ -207,15 +215,16 @@ async fn drain_ipvs(namespace: Option<PathBuf>) {
             Ok((true, _)) => return,
             Ok((false, now)) => (live, wait) = (Some(now), DRAIN_EVERY),
             Err(error) => {
-                tracing::error!(%error, "what mode ipvs left can't be removed");
+                tracing::error!(%error, "failed to remove the virtual servers of the previous ipvs mode; will retry");
                 wait = DRAIN_EVERY * 30;
             }
         }
     }
 }
 
-/// Removes our chains, but for those that `mode` serves by: under another prefix, and in the iptables that this host doesn't use any
-/// more. Flows are not forgotten: those who serve now know their endpoints.
+/// Removes the agent's iptables chains that `mode` does not use, including those under previous prefixes and those in
+/// the iptables variant that this host no longer uses. Conntrack entries are left to the active mode, which knows their
+/// endpoints.
 fn clean_left(mode: &str, namespace: Option<&Path>, (names, former): (&Names, &[Names])) -> Result<(), AgentError> {
     let inside = || namespace.map(Path::to_owned);
     for names in former.iter().chain([names]) {
@@ -225,7 +234,7 @@ fn clean_left(mode: &str, namespace: Option<&Path>, (names, former): (&Names, &[
             let (mut ops, owner) = sweeping(&kernel, names)?;
             ops.retain(|op| op.space().is_some());
             if owner == Owner::Us && !ops.is_empty() {
-                tracing::info!(prefix = names.prefix(), "removing chains that an earlier run left");
+                tracing::info!(prefix = names.prefix(), "removing chains left by a previous run");
                 kernel.execute(&ops)?;
             }
         }
@@ -256,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn chains_without_our_marker_are_refused_in_one_sentence() {
+    fn rejects_chains_of_other_owners() {
         let model = Model::default();
         assert!(check_owner(&model, &names(), false).is_ok());
         model.tamper(|tables| {
@@ -265,15 +274,15 @@ mod tests {
         });
         let said = check_owner(&model, &names(), false).unwrap_err().to_string();
         assert!(said.contains("--chain-prefix") && said.lines().count() == 1, "{said}");
-        assert!(clean(&model, &names()).is_err(), "nor are they cleaned up");
-        assert!(check_owner(&model, &names(), true).is_ok(), "a lost marker doesn't stop a node that had a view");
+        assert!(clean(&model, &names()).is_err(), "cleanup must not remove foreign chains");
+        assert!(check_owner(&model, &names(), true).is_ok(), "a missing marker must not stop a node that has a saved view");
         assert!(check_owner(&model, &Names::new("FLEAD").unwrap(), false).is_ok());
         model.tamper(|tables| tables.observed.canary = true);
         assert!(check_owner(&model, &names(), true).is_err());
     }
 
     #[test]
-    fn cleanup_without_our_marker_leaves_a_kubelets_chains() {
+    fn cleanup_without_marker_preserves_kubelet_chains() {
         let model = Model::default();
         let nat = Space::new(Family::V4, Table::Nat);
         let kubelets = |chain: &str, text: &str| (chain.to_owned(), vec![Line { rule: None, text: text.into() }]);
@@ -285,7 +294,7 @@ mod tests {
             ]);
         });
         let before = model.tables();
-        // What a cleanup that was killed between the tables leaves.
+        // Simulate a cleanup that was killed between the nat and filter tables.
         let facts = NodeFacts {
             node_name: "n".into(),
             node_ips: Vec::new(),

@@ -1,28 +1,30 @@
-//! Whether this process may program packet filters. Root is neither needed nor enough: the capability CAP_NET_ADMIN is what
-//! the kernel asks for (capabilities(7)), and a service has it without being root.
+//! Checks whether this process may program packet filters.
+//!
+//! The kernel requires `CAP_NET_ADMIN` (see capabilities(7)). Being root is neither necessary nor sufficient: a systemd
+//! service can hold the capability without it.
 
 /// Number of CAP_NET_ADMIN in `linux/capability.h`.
 const CAP_NET_ADMIN: u32 = 12;
 
-/// True if this process may change rules, addresses and routes.
+/// Returns whether this process may change rules, addresses and routes.
 #[must_use]
 pub fn may_program() -> bool {
     has(capabilities(), CAP_NET_ADMIN)
 }
 
-/// What this process may use now, a bit for each capability's number. What can't be read counts as none.
+/// Returns this process's effective capabilities as a bit mask, or 0 if they cannot be read.
 #[must_use]
 pub fn capabilities() -> u64 {
     std::fs::read_to_string("/proc/self/status").map_or(0, |status| effective(&status))
 }
 
-/// Whether a capability is among some.
+/// Returns whether the bit mask `capabilities` contains the capability with the given number.
 #[must_use]
 pub fn has(capabilities: u64, capability: u32) -> bool {
     capabilities >> capability & 1 == 1
 }
 
-/// What a process whose `/proc/PID/status` this is may use now.
+/// Parses the effective capabilities from the contents of `/proc/PID/status`.
 fn effective(status: &str) -> u64 {
     let bits = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     bits.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
@@ -33,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_effective_set_counts() {
+    fn uses_only_effective_capabilities() {
         for (status, expect) in [
             ("Name:\tx\nCapPrm:\t000001ffffffffff\nCapEff:\t000001ffffffffff\n", true),
             ("CapEff:\t0000000000003400\n", true),

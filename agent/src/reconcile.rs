@@ -1,10 +1,13 @@
-//! Makes the kernel hold what the view asks for, and keeps it so.
+//! The reconcile loop, which keeps the kernel's rules in sync with the view.
 //!
-//! Wakes on a new view; every 30 s, whatever the churn, it reads the kernel back, names what somebody else changed and
-//! repairs it; a kernel that tells of such changes is read when it does, and else every ten minutes. The kernel is called
-//! from the loop, which blocks: it runs on a thread of its own. Meanwhile newer deltas fold, so a slow kernel coalesces.
-//! Without servers, and when the agent stops, the rules stay.
-//! INVARIANT: a revision is reported as applied only after the kernel took it.
+//! The loop wakes when the view changes. Independently of changes, it periodically reads the kernel back, logs drift
+//! and repairs it. The interval depends on the data plane ([`Kernel::audit_every`]). A kernel that sends change
+//! notifications is read after each one, and otherwise 20 times less often.
+//!
+//! Kernel calls block, so the loop runs on its own thread. Deltas that arrive meanwhile are applied to the view, so a
+//! slow kernel coalesces them. The rules stay in place when the servers are unreachable or the agent stops.
+//!
+//! Invariant: a revision is reported as applied only after the kernel has accepted it.
 
 mod audits;
 
@@ -28,42 +31,42 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Time between two readings of the kernel, unless it asks for another.
+/// Default interval between drift checks. A [`Kernel`] can override it.
 pub const AUDIT_EVERY: Duration = Duration::from_secs(30);
-/// Readings of a huge kernel may take this much at once, if few were needed before (see `audit`).
+/// Time that drift checks may use in a burst before they are rate-limited.
 const AUDIT_SAVINGS: Duration = Duration::from_secs(2);
-/// First and longest wait before a refused change is tried again.
+/// Initial and maximum delay before a failed update is retried.
 const RETRY: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 
-/// What the kernel serves.
+/// The reconciler's progress in programming the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Announcement (see [`Shared::announce`]) of the view that it serves, or was last tried with.
+    /// Version of the view (see [`Shared::announce`]) that was last applied or attempted.
     pub version: u64,
-    /// Highest revision that it serves.
+    /// The latest revision that was programmed successfully.
     pub applied: u64,
-    /// How long the last change took.
+    /// Duration of the last successful update.
     pub took: Duration,
-    /// Revision that it refuses, and why; `None`: it serves everything it was asked for.
+    /// The revision that failed and its error, or `None` if the last update succeeded.
     pub failed: Option<(u64, String)>,
 }
 
-/// The loop.
+/// The reconcile loop for the data plane `P`.
 pub struct Reconcile<P: Plane> {
     shared: Arc<Shared>,
     kernel: Arc<dyn Kernel<P>>,
     facts: NodeFacts,
     progress: watch::Sender<Progress>,
     audit_every: Duration,
-    /// The kernel tells when somebody else changed it.
+    /// Whether the kernel sends notifications of external changes.
     hears: bool,
-    /// What the kernel should hold; `None` before the first view.
+    /// The desired rules, or `None` before the first view.
     desired: Option<Desired<P>>,
     /// Revision that `desired` was compiled from.
     revision: u64,
-    /// Announcement of that view.
+    /// Version of the view that `desired` was compiled from.
     version: u64,
-    /// The kernel is known to hold `desired`.
+    /// Whether the kernel is known to match `desired`.
     known: bool,
     style: Style,
     retry: Duration,
@@ -71,42 +74,43 @@ pub struct Reconcile<P: Plane> {
     audit: Option<Audit<P>>,
     audit_at: Instant,
     readings: Budget,
-    /// No reading before, since the last ones took so long.
+    /// Earliest start of the next drift check, as allowed by `check_budget`.
     rest_until: Instant,
-    /// Why the last reading failed: that is said once.
+    /// The error of the last drift check, so that a repeated error is logged only once.
     unreadable: Option<String>,
-    /// Somebody else changed the kernel since the last reading began.
+    /// Whether another drift check is needed soon, for example after an external change since the last one started.
     noticed: bool,
     ramps: Ramps,
     releases: Releases,
-    /// What the time of ramps counts from.
+    /// Origin of the millisecond timestamps in `ramps` and `releases`.
     epoch: Instant,
-    /// When `desired` was last compiled, milliseconds since then.
+    /// When `desired` was last compiled, in milliseconds since `epoch`.
     paced_at: u64,
-    /// When time changes it; `None`: it doesn't, or it came while there is no view to compile.
+    /// When a slow start or a release next changes `desired`. `None` if none is pending, or if the time passed while
+    /// there was no view to compile.
     step_at: Option<Instant>,
-    /// What the kernel remembers of before our start was looked through.
+    /// Whether stale conntrack entries from before the agent started have been deleted.
     watched: bool,
-    /// Those who read the kernel beside this loop.
+    /// Kernel reads that run concurrently with this loop.
     witnesses: Witnesses<P>,
     drifts: Arc<Drifts>,
     standing: Arc<Standing>,
-    /// `None`: the host is neither examined nor changed.
+    /// Manages the host's settings. If `None`, the host is neither examined nor changed.
     host: Option<HostController>,
-    /// `facts` changed since they were last published.
+    /// Whether `facts` changed since they were last published.
     facts_changed: bool,
 }
 
-/// What is to be done.
+/// How to update the kernel.
 enum Round<P: Plane> {
-    /// The kernel holds what `desired` was before these ops.
+    /// Execute these operations. The kernel matches the previous desired rules.
     Step(Vec<P::Op>),
-    /// It must be read.
+    /// Read the kernel and diff it against the desired rules.
     Whole,
 }
 
 impl<P: Plane> Reconcile<P> {
-    /// Makes the loop.
+    /// Creates a reconciler that programs `kernel` from `shared` and publishes its `progress`.
     #[must_use]
     pub fn new(
         shared: Arc<Shared>,
@@ -149,7 +153,7 @@ impl<P: Plane> Reconcile<P> {
         }
     }
 
-    /// With those who ask what it does, and the book of what it repaired.
+    /// Serves consistent kernel reads for `read_requests`, and records repairs in `drift_reports`.
     #[must_use]
     pub fn watched(mut self, asks: mpsc::Receiver<Ask<P>>, drifts: Arc<Drifts>) -> Self {
         self.witnesses = Witnesses::new(asks);
@@ -157,28 +161,28 @@ impl<P: Plane> Reconcile<P> {
         self
     }
 
-    /// With whom it tells that it turns.
+    /// Reports the loop's liveness to `status`.
     #[must_use]
     pub fn tells(mut self, standing: Arc<Standing>) -> Self {
         self.standing = standing;
         self
     }
 
-    /// With the controller of the host's settings.
+    /// Sets the controller of the host's settings.
     #[must_use]
     pub fn with_host(mut self, host: Option<HostController>) -> Self {
         self.host = host;
         self
     }
 
-    /// With another time between readings.
+    /// Overrides the interval between drift checks.
     #[must_use]
     pub fn audit_every(mut self, every: Duration) -> Self {
         self.audit_every = every;
         self
     }
 
-    /// Runs until cancelled; removes nothing at its end.
+    /// Runs until cancelled. The rules stay in the kernel afterwards.
     pub async fn run(mut self, cancel: CancellationToken) {
         let mut version = self.shared.subscribe();
         let mut noticed = None;
@@ -192,7 +196,7 @@ impl<P: Plane> Reconcile<P> {
                 self.apply_host_settings();
                 self.note_version();
             }
-            // Not before: a kernel that has to tell of its first thousands of elements takes half as long again.
+            // Subscribe only after the first sync, which notifications for thousands of elements would slow by half.
             if self.known && noticed.is_none() {
                 noticed = Some(self.watch());
             }
@@ -219,7 +223,7 @@ impl<P: Plane> Reconcile<P> {
         }
     }
 
-    /// Compiles what was touched; `None`: nothing to do now.
+    /// Compiles pending changes and returns the kernel update that is due, if any.
     fn take(&mut self) -> Option<Round<P>> {
         let shared = self.shared.clone();
         self.take_cluster();
@@ -229,14 +233,15 @@ impl<P: Plane> Reconcile<P> {
         }
         let waiting = self.retry_at.is_some();
         match ops {
-            // A new view may be what mends a refused one: it doesn't wait for the retry.
+            // A new view may fix a failed update, so it does not wait for the retry delay.
             Some(Some(ops)) if self.known => Some(Round::Step(ops)),
             Some(Some(_)) => Some(Round::Whole),
             Some(None) | None => (!self.known && !waiting && self.desired.is_some()).then_some(Round::Whole),
         }
     }
 
-    /// The ranges of ClusterIPs are part of the fixed rules: a change of them is one of the whole.
+    /// Picks up changed [`ClusterFacts`]. The ClusterIP ranges are part of the fixed rules, so a change forces a full
+    /// sync.
     fn take_cluster(&mut self) {
         let cluster = self.shared.cluster();
         if ClusterFacts::from(&self.facts) != cluster {
@@ -250,7 +255,7 @@ impl<P: Plane> Reconcile<P> {
         }
     }
 
-    /// Takes the host's newest facts, and returns the rules that they invalidate.
+    /// Picks up the host's latest facts and returns the rules that they invalidate.
     fn take_host(&mut self, view: &NodeView, touched: &Touched) -> Invalidated {
         let Some(host) = &mut self.host else { return Invalidated::Nothing };
         let invalidated = host.update_facts(view, touched, &mut self.facts);
@@ -270,13 +275,13 @@ impl<P: Plane> Reconcile<P> {
         }
     }
 
-    /// The newest view asks for nothing new: it is served too.
+    /// Marks the latest view version as applied when it required no kernel change.
     fn note_version(&self) {
         let version = self.version;
         self.progress.send_if_modified(|progress| std::mem::replace(&mut progress.version, version) != version);
     }
 
-    /// Brings `desired` to the view. `None`: nothing was touched.
+    /// Updates `desired` from the view and returns the resulting operations, or `None` if nothing changed.
     fn compile(&mut self, view: &NodeView, touched: &Touched) -> Option<Vec<P::Op>> {
         metrics::gauge!("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds").set(now());
         let count = if touched.all { view.services.len() } else { touched.services.len() };
@@ -303,7 +308,7 @@ impl<P: Plane> Reconcile<P> {
             self.ramps.keep(|name| view.services.contains_key(name));
             self.releases.keep(|name| view.services.contains_key(name));
         }
-        // Not a filter on all of them: a change costs what it touches.
+        // Visit only the changed Services, so that the cost does not grow with the view.
         let noted = touched.services.iter().chain(whole.then(|| view.services.keys()).into_iter().flatten());
         for name in noted {
             let service = view.services.get(name);
@@ -338,7 +343,7 @@ impl<P: Plane> Reconcile<P> {
         self.report(begun, done);
     }
 
-    /// Reads the kernel and changes what differs.
+    /// Reads the kernel and fixes every difference from the desired rules.
     fn whole(&mut self) -> Result<(), KernelError> {
         let observed = self.kernel.observe()?;
         let Some(desired) = &mut self.desired else {
@@ -366,6 +371,7 @@ impl<P: Plane> Reconcile<P> {
         Ok(())
     }
 
+    /// Publishes the result of a kernel update, and schedules a retry if it failed.
     fn report(&mut self, begun: Instant, done: Result<(), KernelError>) {
         let took = begun.elapsed();
         let revision = self.revision;
@@ -383,12 +389,13 @@ impl<P: Plane> Reconcile<P> {
             }
             Err(error) => {
                 metrics::counter!("fairlead_agent_sync_failures_total").increment(1);
-                tracing::error!(revision, %error, retry_ms = self.retry.as_millis(), "the kernel refused the rules; those it has stay");
+                tracing::error!(revision, %error, retry_ms = self.retry.as_millis(), "failed to update the kernel rules; existing rules stay in place");
                 self.known = false;
-                // Part of the batch may be in the kernel: a reading made meanwhile proves nothing.
+                // The batch may be partly applied, which invalidates reads in progress.
                 self.audit = None;
                 self.witnesses.refused();
-                // An edit was refused after the kernel had been read: somebody changes it beside us, or it reads wrong.
+                // Either another program is changing the rules or they were read incorrectly, so rewrite them instead
+                // of editing.
                 self.style = Style::Rewrite;
                 self.retry_at = Some(Instant::now() + self.retry);
                 self.retry = (self.retry * 2).min(RETRY.1);

@@ -1,6 +1,6 @@
-//! The node's view, shared by the stream that folds into it, the reconciler that programs it and the probes.
+//! The node's view, written by the sync task and read by the reconciler, the probes and the health checks.
 //!
-//! INVARIANT: whoever looks sees a whole step, never some parts of one; revision 0 means that there is no view to act on.
+//! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
 use crate::plan::NodeFacts;
 use fairlead_proto::v1::{NodeDelta, Pod};
@@ -11,11 +11,11 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// The shared view.
+/// A [`NodeView`] behind a lock, with change tracking for each of its consumers.
 pub struct Shared {
     inner: Mutex<Inner>,
     version: watch::Sender<u64>,
-    /// Wakes those whom only the node and its pods concern.
+    /// Wakes subscribers that only need changes to nodes or to this node's pods.
     own: watch::Sender<()>,
 }
 
@@ -23,26 +23,26 @@ pub struct Shared {
 struct Inner {
     view: NodeView,
     cluster: ClusterFacts,
-    /// The facts of the current rules; `None` while they are those of the start.
+    /// The facts that the current rules were compiled with, or `None` if unchanged since startup.
     facts: Option<NodeFacts>,
-    /// What the reconciler hasn't looked at.
+    /// Changes that the reconciler has not consumed.
     for_rules: Touched,
-    /// What the probes haven't looked at.
+    /// Changes that the probes have not consumed.
     for_probes: Touched,
-    /// What the health checks haven't looked at.
+    /// Changes that the health checks have not consumed.
     for_checks: Touched,
-    /// Folded and not announced: it may not be on the disk yet, so no rule is made of it.
+    /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
     unannounced: bool,
-    /// Whether that touches the node or its pods.
+    /// Whether the unpublished update affects nodes or this node's pods.
     own: bool,
 }
 
-/// What the servers say of the cluster as a whole, and rules depend on.
+/// Cluster-wide settings, received from the servers, that the rules depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterFacts {
-    /// Ranges that ClusterIPs come from; empty = not known yet.
+    /// The ClusterIP ranges. Empty until they are known.
     pub service_cidrs: Vec<IpNet>,
-    /// Where the servers are.
+    /// The addresses of the servers.
     pub servers: Vec<SocketAddr>,
 }
 
@@ -52,11 +52,11 @@ impl From<&NodeFacts> for ClusterFacts {
     }
 }
 
-/// A change of this node's pods: `None` = it is gone.
+/// Changed pods of this node. `None` marks a deleted pod.
 pub type PodChanges = BTreeMap<NamespacedName, Option<Pod>>;
 
 impl Shared {
-    /// Starts with a view (of the last run), all of which is to be looked at.
+    /// Creates a shared view from a saved one. Every consumer initially sees all of it as changed.
     #[must_use]
     pub fn new(view: NodeView, cluster: ClusterFacts) -> Self {
         let all = Touched { all: true, ..Touched::default() };
@@ -73,17 +73,17 @@ impl Shared {
         Self { inner: Mutex::new(inner), version: watch::Sender::new(0), own: watch::Sender::new(()) }
     }
 
-    /// Revision and digest of the view.
+    /// Returns the revision and digest of the view. The digest is empty if there is no view.
     #[must_use]
     pub fn have(&self) -> (u64, Vec<u8>) {
         let inner = self.lock();
         (inner.view.revision, if inner.view.revision == 0 { Vec::new() } else { inner.view.digest() })
     }
 
-    /// Folds all parts of one step. Nobody is woken yet: see [`Shared::announce`].
+    /// Applies all parts of one update atomically. Subscribers are not woken until [`SharedView::publish`].
     ///
     /// # Errors
-    /// [`FoldError`]; the view is then gone and must be asked for anew.
+    /// Returns [`FoldError`] if a part does not apply. The view is then cleared, and a full one must be requested.
     pub fn fold(&self, parts: &[NodeDelta]) -> Result<(), FoldError> {
         let mut inner = self.lock();
         inner.unannounced = true;
@@ -104,13 +104,13 @@ impl Shared {
         Ok(())
     }
 
-    /// The servers' word on the cluster.
+    /// Returns the cluster-wide settings.
     #[must_use]
     pub fn cluster(&self) -> ClusterFacts {
         self.lock().cluster.clone()
     }
 
-    /// Takes the servers' word for it, and wakes the reconciler if it is another one.
+    /// Sets the cluster-wide settings, and wakes the reconciler if they changed.
     pub fn set_cluster(&self, cluster: ClusterFacts) {
         let mut inner = self.lock();
         if inner.cluster != cluster {
@@ -121,7 +121,7 @@ impl Shared {
         }
     }
 
-    /// The facts that the current rules were compiled with, once they differ from those at the start.
+    /// Returns the facts that the current rules were compiled with, or `None` if they are unchanged since startup.
     #[must_use]
     pub fn facts(&self) -> Option<NodeFacts> {
         self.lock().facts.clone()
@@ -132,7 +132,7 @@ impl Shared {
         self.lock().facts = Some(facts.clone());
     }
 
-    /// Wakes whom the view concerns. The answer numbers the announcements.
+    /// Publishes the applied updates and wakes subscribers. Returns the new version number.
     pub fn announce(&self) -> u64 {
         let mut inner = self.lock();
         inner.unannounced = false;
@@ -145,24 +145,25 @@ impl Shared {
         *self.version.borrow()
     }
 
-    /// Wakes at every announcement.
+    /// Returns a receiver of the version number, which increases with every published change.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.version.subscribe()
     }
 
-    /// Wakes at announcements that touch the node or its pods.
+    /// Returns a receiver that wakes only for changes to nodes or to this node's pods.
     #[must_use]
     pub fn subscribe_own(&self) -> watch::Receiver<()> {
         self.own.subscribe()
     }
 
-    /// Looks at the view.
+    /// Calls `read` with the view, holding the lock.
     pub fn look<T>(&self, look: impl FnOnce(&NodeView) -> T) -> T {
         look(&self.lock().view)
     }
 
-    /// Looks at the view and at what was touched since the last look; `None` if there is no announced view.
+    /// Calls `read` with the view and the changes since the last call. Returns `None` if there is no view or an update
+    /// is still unpublished.
     pub fn take_for_rules<T>(&self, look: impl FnOnce(&NodeView, Touched) -> T) -> Option<T> {
         let mut inner = self.lock();
         if inner.view.revision == 0 || inner.unannounced {
@@ -172,14 +173,15 @@ impl Shared {
         Some(look(&inner.view, touched))
     }
 
-    /// The same for the health checks, whatever is announced.
+    /// Like [`SharedView::take_for_rules`], but for the health checks, which also see unpublished updates.
     pub fn take_for_checks<T>(&self, look: impl FnOnce(&NodeView, Touched) -> T) -> T {
         let mut inner = self.lock();
         let touched = std::mem::take(&mut inner.for_checks);
         look(&inner.view, touched)
     }
 
-    /// The pods touched since the last call; with `true`, they are all there are. `None` if there is no view.
+    /// Returns the pods that changed since the last call, and whether that is the complete set of pods. Returns `None`
+    /// if there is no view.
     pub fn take_for_probes(&self) -> Option<(PodChanges, bool)> {
         let mut inner = self.lock();
         if inner.view.revision == 0 {
@@ -204,7 +206,7 @@ fn merge(into: &mut Touched, from: &Touched) {
     into.all |= from.all;
     into.nodes |= from.nodes;
     if into.all {
-        // Names add nothing to that.
+        // `all` already covers every name.
         into.services.clear();
         into.pods.clear();
     } else {
@@ -219,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_view_that_may_not_be_on_disk_is_not_programmed() {
+    fn unpublished_update_is_hidden_from_reconciler() {
         let shared = Shared::new(NodeView::default(), ClusterFacts::default());
         shared.fold(&[NodeDelta { to: 1, ..NodeDelta::default() }]).unwrap();
         assert_eq!(shared.take_for_rules(|view, _| view.revision), None);
@@ -228,19 +230,19 @@ mod tests {
     }
 
     #[test]
-    fn probes_and_workloads_are_woken_for_the_nodes_own_pods_alone() {
+    fn local_subscribers_ignore_service_changes() {
         let shared = Shared::new(NodeView::default(), ClusterFacts::default());
         let step = |from: Option<u64>, to, pods| {
             let (all, own) = (shared.subscribe(), shared.subscribe_own());
             let removed = vec!["default/web".to_owned()];
             let (remove_pods, remove_services) = if pods { (removed, Vec::new()) } else { (Vec::new(), removed) };
             shared.fold(&[NodeDelta { from, to, remove_pods, remove_services, ..NodeDelta::default() }]).unwrap();
-            assert!(!own.has_changed().unwrap(), "not before it is announced");
+            assert!(!own.has_changed().unwrap(), "must not wake before the update is published");
             shared.announce();
             assert!(all.has_changed().unwrap());
             own.has_changed().unwrap()
         };
-        assert!(step(None, 1, false), "a whole view");
+        assert!(step(None, 1, false), "a full view");
         assert!(!step(Some(1), 2, false), "services");
         assert!(step(Some(2), 3, true), "pods");
     }

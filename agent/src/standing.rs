@@ -1,19 +1,22 @@
-//! What an agent's process can say of itself: whether the loop that keeps the rules turns, and in one line how it is.
+//! The agent's liveness check and one-line status, as reported to systemd.
 //!
-//! The loop answers whoever asks, from where it waits for work. It blocks while it works, which may take long where there
-//! is much: so work counts as turning, up to [`LONGEST_WORK`]. INVARIANT: asking never makes the loop read or change a kernel.
+//! An idle reconcile loop answers pings. A busy one blocks, possibly for a long time on large rule sets, so being busy
+//! counts as alive for up to [`MAX_BUSY_TIME`].
+//!
+//! Invariant: a liveness check never makes the loop read or change the kernel.
 
 use crate::reconcile::Progress;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// Work that takes longer than this doesn't end: iptables-nft needs minutes for tens of thousands of services.
+/// A loop that is busy for longer than this is considered stuck. iptables-nft needs minutes for tens of thousands of
+/// Services.
 pub const LONGEST_WORK: Duration = Duration::from_secs(600);
-/// Between two looks whether the loop, which didn't answer at once, has begun to work.
+/// Interval for checking whether a loop that has not answered a ping has become busy.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// The standing of an agent.
+/// The liveness and status of an agent, updated by its tasks.
 #[derive(Debug)]
 pub struct Standing {
     asked: Notify,
@@ -23,11 +26,11 @@ pub struct Standing {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// The loop works since then.
+    /// When the loop became busy, or `None` while it is idle.
     works_since: Option<Instant>,
     mode: &'static str,
     progress: Option<watch::Receiver<Progress>>,
-    /// The server that it has a stream to.
+    /// The server that the agent is connected to.
     server: Option<String>,
 }
 
@@ -38,8 +41,9 @@ impl Default for Standing {
 }
 
 impl Standing {
-    /// Waits until the loop has answered, or is seen at work that may still end. Work without an end: `false`. A loop that
-    /// neither works nor answers is waited for: the caller says for how long.
+    /// Returns `true` once the loop answers a ping or is busy, and `false` if it has been busy for [`MAX_BUSY_TIME`].
+    ///
+    /// Waits indefinitely for a loop that is neither busy nor answering, so the caller must apply a timeout.
     pub async fn turns(&self) -> bool {
         let mut answers = self.answers.subscribe();
         self.asked.notify_one();
@@ -53,7 +57,7 @@ impl Standing {
         }
     }
 
-    /// One line for people.
+    /// Returns a human-readable, one-line status.
     #[must_use]
     pub fn line(&self) -> String {
         let inner = self.lock();
@@ -62,43 +66,43 @@ impl Standing {
         };
         let serves = match (&progress.failed, progress.applied) {
             (Some((revision, why)), applied) => {
-                format!("the kernel refuses revision {revision} ({why}), it has {applied}")
+                format!("failed to apply revision {revision} ({why}), still at {applied}")
             }
             (None, 0) => "no view yet".to_owned(),
             (None, applied) => format!("serves revision {applied}"),
         };
         let stream =
-            inner.server.as_ref().map_or("no stream to a server".to_owned(), |at| format!("connected to {at}"));
+            inner.server.as_ref().map_or("no server connection".to_owned(), |at| format!("connected to {at}"));
         format!("{}: {serves}; {stream}", inner.mode)
     }
 
-    /// Wakes when somebody asks whether the loop turns.
+    /// Waits for a liveness ping.
     pub(crate) async fn asked(&self) {
         self.asked.notified().await;
     }
 
-    /// The loop answers.
+    /// Answers a liveness ping.
     pub(crate) fn answer(&self) {
         self.answers.send_modify(|count| *count += 1);
     }
 
-    /// The loop begins to work, which may block, …
+    /// Marks the loop as busy with work that may block. If it is busy already, the start time is unchanged.
     pub(crate) fn works(&self) {
         self.lock().works_since.get_or_insert_with(Instant::now);
     }
 
-    /// … and is done with it.
+    /// Marks the loop as idle.
     pub(crate) fn waits(&self) {
         self.lock().works_since = None;
     }
 
-    /// What it programs, and how far it is.
+    /// Sets the data plane mode and the progress that the status line shows.
     pub(crate) fn programs(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
         let mut inner = self.lock();
         (inner.mode, inner.progress) = (mode, Some(progress));
     }
 
-    /// The server that it has a stream to.
+    /// Sets the server that the agent is connected to.
     pub(crate) fn connected(&self, server: Option<String>) {
         self.lock().server = server;
     }
@@ -116,7 +120,7 @@ mod tests {
     const SOON: Duration = Duration::from_secs(20);
 
     #[tokio::test]
-    async fn a_loop_that_answers_or_works_turns() {
+    async fn responsive_or_busy_loop_is_alive() {
         let standing = Arc::new(Standing::default());
         let own = standing.clone();
         let answering = tokio::spawn(async move {
@@ -131,38 +135,38 @@ mod tests {
         answering.abort();
         let _ = answering.await;
         standing.works();
-        assert!(standing.turns().await, "it blocks, for it works");
+        assert!(standing.turns().await, "a busy loop is alive");
         standing.waits();
         let silent = tokio::time::timeout(Duration::from_millis(700), standing.turns()).await;
-        assert!(silent.is_err(), "it neither works nor answers");
+        assert!(silent.is_err(), "an idle loop that does not answer should time out");
         let (own, asking) = (standing.clone(), standing.clone());
         let asked = tokio::spawn(async move { asking.turns().await });
         own.asked().await;
         own.works();
-        assert!(tokio::time::timeout(SOON, asked).await.unwrap().unwrap(), "it began to work while it was asked");
+        assert!(tokio::time::timeout(SOON, asked).await.unwrap().unwrap(), "a loop that becomes busy during a ping is alive");
     }
 
     #[tokio::test]
-    async fn work_without_an_end_is_none() {
+    async fn loop_busy_for_too_long_is_not_alive() {
         let standing = Standing::default();
         standing.lock().works_since = Instant::now().checked_sub(LONGEST_WORK);
         standing.works();
-        assert!(!standing.turns().await, "it goes on since it began");
+        assert!(!standing.turns().await, "marking it busy again must not reset the start time");
     }
 
     #[test]
-    fn the_line_says_how_it_is() {
+    fn status_line_shows_progress_and_connection() {
         let standing = Standing::default();
         assert_eq!(standing.line(), "starting");
         let (to, progress) = watch::channel(Progress::default());
         standing.programs("nftables", progress);
-        assert_eq!(standing.line(), "nftables: no view yet; no stream to a server");
+        assert_eq!(standing.line(), "nftables: no view yet; no server connection");
         standing.connected(Some("10.0.0.11:7400".into()));
         to.send_modify(|progress| progress.applied = 812);
         assert_eq!(standing.line(), "nftables: serves revision 812; connected to 10.0.0.11:7400");
         to.send_modify(|progress| progress.failed = Some((813, "no memory".into())));
         standing.connected(None);
         let line = standing.line();
-        assert_eq!(line, "nftables: the kernel refuses revision 813 (no memory), it has 812; no stream to a server");
+        assert_eq!(line, "nftables: failed to apply revision 813 (no memory), still at 812; no server connection");
     }
 }

@@ -1,9 +1,10 @@
-//! The last view on disk: a snapshot, written whole and renamed into place, and the deltas since, appended.
+//! Persists the last view as an atomically replaced snapshot plus an append-only log of later deltas.
 //!
-//! A step costs O(delta). It is in the file before the kernel serves it, so an agent that is killed and starts again
-//! never takes its kernel back in time. What can't be read is reported and left behind: the servers have it all.
-//! INVARIANT: the log holds whole steps that follow the snapshot; after a failed write it is closed until a snapshot
-//! takes its place.
+//! Saving an update costs O(delta). It is written before the kernel is programmed, so an agent that is killed and
+//! restarted never rolls the kernel back. Unreadable state is logged and discarded, because the servers can resend it.
+//!
+//! Invariant: the log holds complete updates that follow the snapshot. After a failed write it stays closed until a new
+//! snapshot replaces it.
 
 use fairlead_proto::v1::{NodeDelta, Welcome};
 use fairlead_proto::view::NodeView;
@@ -20,30 +21,30 @@ const SNAPSHOT: &str = "view";
 const LOG: &str = "deltas";
 const TEMPORARY: &str = "view.tmp";
 const CHECK_BYTES: usize = 8;
-/// Items in one record of a snapshot: as much is held twice while it is written or read.
+/// Items per snapshot record. This many are held in memory twice while a record is written or read.
 const PART_ITEMS: usize = 2_000;
-/// The log is folded into a new snapshot when it is larger than this and than the snapshot.
+/// The log is compacted into a new snapshot once it exceeds both this size and the snapshot's.
 const LOG_BYTES: u64 = 1 << 20;
-/// No file of ours is larger; one that is isn't read.
+/// Files larger than this cannot be valid state and are not read.
 const FILE_BYTES: u64 = 1 << 30;
 
-/// Why the state directory can't be used.
+/// Why the state directory is unusable.
 #[derive(Debug, thiserror::Error)]
 pub enum StateError {
-    /// It can't be made or written.
+    /// The directory cannot be created or written.
     #[error("state directory {path}: {source}; choose another with --state-dir")]
     Io {
         /// The directory.
         path: String,
-        /// Why.
+        /// The underlying error.
         source: io::Error,
     },
-    /// Another agent has it.
-    #[error("state directory {0} is in use by another agent: stop that one, or choose another with --state-dir")]
+    /// Another agent holds the directory's lock.
+    #[error("state directory {0} is in use by another agent; stop that agent or choose another directory with --state-dir")]
     InUse(String),
 }
 
-/// Whether an agent has this state directory; `false` also if that can't be told.
+/// Returns whether an agent holds the lock on `directory`, or `false` if that cannot be determined.
 #[must_use]
 pub fn is_in_use(directory: &Path) -> bool {
     let Ok(lock) = File::open(directory.join("lock")) else {
@@ -52,16 +53,16 @@ pub fn is_in_use(directory: &Path) -> bool {
     matches!(Flock::lock(lock, FlockArg::LockExclusiveNonblock), Err((_, Errno::EWOULDBLOCK)))
 }
 
-/// What the last run left.
+/// The state saved by the previous run.
 #[derive(Debug, Default)]
 pub struct Loaded {
-    /// What the servers said of the cluster; without an id = nothing yet.
+    /// The cluster's settings from the last [`Welcome`]. The cluster ID is empty if none was saved.
     pub cluster: Welcome,
-    /// Its view; revision 0 = none.
+    /// The saved view, at revision 0 if there is none.
     pub view: NodeView,
 }
 
-/// The open state directory.
+/// An open, exclusively locked state directory.
 #[derive(Debug)]
 pub struct Store {
     directory: PathBuf,
@@ -75,7 +76,8 @@ impl Store {
     /// Opens, locks and reads a state directory.
     ///
     /// # Errors
-    /// [`StateError`]. Damaged content is none: it is logged and the agent starts empty.
+    /// Returns [`StateError`] if the directory cannot be created or locked. Corrupt content is not an error: it is
+    /// logged, and the agent starts without a view.
     pub fn open(directory: &Path) -> Result<(Self, Loaded), StateError> {
         let shown = directory.display().to_string();
         let failed = |source| StateError::Io { path: shown.clone(), source };
@@ -86,37 +88,41 @@ impl Store {
         let mut store =
             Self { directory: directory.to_owned(), log: None, log_bytes: 0, snapshot_bytes: 0, _lock: lock };
         let loaded = store.load().unwrap_or_else(|error| {
-            tracing::error!(path = shown, %error, "the last view can't be read; starting without one until a server sends it");
+            tracing::error!(path = shown, %error, "failed to read the saved view; starting without one until a server sends it");
             Loaded::default()
         });
         if let Err(error) = store.replace(&snapshot(&loaded.cluster, &loaded.view)) {
-            // A full disk keeps no node from being programmed.
-            tracing::error!(path = shown, %error, "the view can't be saved: make room there, or choose another --state-dir");
+            // A full disk must not prevent the node from being programmed.
+            tracing::error!(path = shown, %error, "failed to save the view; free disk space or choose another --state-dir");
         }
         Ok((store, loaded))
     }
 
-    /// Appends one step's parts. `false`: the log has grown so large that a new snapshot is due.
+    /// Appends the parts of one update to the log. Returns `false` if the log is due for compaction into a snapshot.
     ///
     /// # Errors
-    /// The disk's. Half a step may then be at the log's end, so nothing is appended before the next [`Store::write`].
+    /// Fails on an I/O error. The log may then end in a partial update, so appends keep failing until the next
+    /// [`ViewStore::write_snapshot`].
     pub fn append(&mut self, parts: &[NodeDelta]) -> io::Result<bool> {
         let mut bytes = Vec::new();
         for part in parts {
             push_record(&mut bytes, &part.encode_to_vec());
         }
-        let mut log = self.log.take().ok_or_else(|| io::Error::other("the log isn't open"))?;
+        let mut log = self.log.take().ok_or_else(|| io::Error::other("the delta log is closed"))?;
         log.write_all(&bytes)?;
         self.log = Some(log);
         self.log_bytes += bytes.len() as u64;
         Ok(self.log_bytes <= LOG_BYTES.max(self.snapshot_bytes))
     }
 
-    /// Writes a snapshot (see [`snapshot`]) in place of the old one and of the log. If there is no room for both, the old one
-    /// goes first: who starts without a view leaves the kernel as it is, and who starts from an old one takes it back in time.
+    /// Replaces the snapshot and the log with `bytes` from [`encode_snapshot`].
+    ///
+    /// If that fails, for example because the disk cannot hold both snapshots, the old state is deleted and the write
+    /// is retried. Having no view is safer than having an outdated one: after a restart, the former leaves the kernel
+    /// unchanged and the latter rolls it back.
     ///
     /// # Errors
-    /// The disk's; nothing is kept then.
+    /// Fails on an I/O error. No view is then saved, unless deleting the old one failed too.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.replace(bytes).is_ok() {
             return Ok(());
@@ -131,7 +137,8 @@ impl Store {
         self.replace(bytes)
     }
 
-    /// Puts a snapshot in place of the old one and of the log, which stay if it can't.
+    /// Atomically replaces the snapshot and truncates the log. Both are left intact if the new snapshot cannot be
+    /// written.
     fn replace(&mut self, bytes: &[u8]) -> io::Result<()> {
         let (path, temporary) = (self.directory.join(SNAPSHOT), self.directory.join(TEMPORARY));
         let mut file = File::create(&temporary)?;
@@ -151,19 +158,19 @@ impl Store {
             return Ok(Loaded::default());
         };
         let damaged = |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT}: {what}"));
-        let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| damaged("not a view of this version"))?;
-        let record = take_record(&mut rest).ok_or_else(|| damaged("cut short or damaged"))?;
+        let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| damaged("unsupported file format or version"))?;
+        let record = take_record(&mut rest).ok_or_else(|| damaged("truncated or corrupt"))?;
         let cluster = Welcome::decode(record).map_err(|error| damaged(&error.to_string()))?;
         let mut view = NodeView::default();
         let mut more = true;
         while more {
-            let record = take_record(&mut rest).ok_or_else(|| damaged("cut short or damaged"))?;
+            let record = take_record(&mut rest).ok_or_else(|| damaged("truncated or corrupt"))?;
             let delta = NodeDelta::decode(record).map_err(|error| damaged(&error.to_string()))?;
             view.fold(&delta).map_err(|error| damaged(&error.to_string()))?;
             more = delta.more;
         }
         let bytes = read(&self.directory.join(LOG)).unwrap_or_else(|error| {
-            tracing::error!(%error, "the deltas since the last snapshot can't be read");
+            tracing::error!(%error, "failed to read the delta log");
             None
         });
         let bytes = bytes.unwrap_or_default();
@@ -171,14 +178,15 @@ impl Store {
         if is_damaged {
             tracing::error!(
                 steps = steps.len(),
-                "the deltas since the last snapshot are damaged: an older view is served until a server sends the newest"
+                "the delta log is corrupt; using an older view until a server sends the latest"
             );
         }
         Ok(Loaded { cluster, view: replay(view, &steps) })
     }
 }
 
-/// The log's whole steps; what a kill cut off ends them. True: more than that is missing.
+/// Decodes the complete updates in the log, and returns whether it is corrupt. A final record that was truncated by a
+/// crash does not count as corruption.
 fn steps(bytes: &[u8]) -> (Vec<Vec<NodeDelta>>, bool) {
     let mut rest = bytes;
     let (mut steps, mut parts) = (Vec::new(), Vec::new());
@@ -194,18 +202,19 @@ fn steps(bytes: &[u8]) -> (Vec<Vec<NodeDelta>>, bool) {
     (steps, is_whole)
 }
 
-/// Folds steps as far as they fit: a snapshot may have made them needless.
+/// Applies `updates` to `snapshot`, up to the first one that does not apply. The log may predate the snapshot.
 fn replay(snapshot: NodeView, steps: &[Vec<NodeDelta>]) -> NodeView {
     let mut view = snapshot.clone();
     let misfit = steps.iter().position(|parts| parts.iter().any(|part| view.fold(part).is_err()));
     match misfit {
         None => view,
-        // The misfit may have left half of itself in the view. Fewer steps fit each time, and those before it did.
+        // The failed update may be partly applied, so start over with only the updates before it, which are known to
+        // apply.
         Some(index) => replay(snapshot, &steps[..index]),
     }
 }
 
-/// A snapshot's bytes.
+/// Encodes the cluster's settings and the view as a snapshot file.
 #[must_use]
 pub fn snapshot(cluster: &Welcome, view: &NodeView) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
@@ -228,7 +237,7 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 fn push_record(bytes: &mut Vec<u8>, payload: &[u8]) {
-    // A payload is at most a view: far below 4 GiB. A larger one would not load, and be asked for anew.
+    // A payload is at most one view, far below 4 GiB. A larger one would fail to load and be fetched from a server.
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX);
     bytes.extend_from_slice(&length.to_be_bytes());
     bytes.extend_from_slice(&check(payload));
@@ -282,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_and_deltas_come_back() {
+    fn reloads_snapshot_and_deltas() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(services(directory.path()), (String::new(), 0, 0));
         filled(directory.path());
@@ -291,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_or_half_step_is_cut_and_a_damaged_snapshot_starts_empty() {
+    fn drops_truncated_update_and_corrupt_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let log = std::fs::read(directory.path().join(LOG)).unwrap();
@@ -310,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_from_before_the_snapshot_is_left_out() {
+    fn ignores_log_older_than_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let log = std::fs::read(directory.path().join(LOG)).unwrap();
@@ -320,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_append_leaves_no_gap_in_the_log() {
+    fn failed_append_leaves_no_gap_in_log() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let (mut store, loaded) = Store::open(directory.path()).unwrap();
-        // A disk that takes nothing more: here, a log that is open for reading only.
+        // Simulate a full disk with a read-only log file.
         store.log = Some(File::open(directory.path().join(LOG)).unwrap());
         assert!(store.append(&[delta(Some(3), 4, "e")]).is_err());
-        assert!(store.append(&[delta(Some(4), 5, "f")]).is_err(), "not behind the gap, though there may be room again");
+        assert!(store.append(&[delta(Some(4), 5, "f")]).is_err(), "appends must keep failing until the next snapshot");
         let mut view = loaded.view;
         view.fold(&delta(Some(3), 4, "e")).unwrap();
         view.fold(&delta(Some(4), 5, "f")).unwrap();
@@ -338,21 +347,21 @@ mod tests {
     }
 
     #[test]
-    fn an_old_view_does_not_outlive_one_that_cannot_be_saved() {
+    fn failed_snapshot_deletes_outdated_view() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let (mut store, loaded) = Store::open(directory.path()).unwrap();
         let mut view = loaded.view;
         view.fold(&delta(Some(3), 4, "e")).unwrap();
-        // Takes no file of that name, as a full disk takes none.
+        // A directory at the temporary path makes the write fail, like a full disk.
         std::fs::create_dir(directory.path().join(TEMPORARY)).unwrap();
         assert!(store.write(&snapshot(&c1(), &view)).is_err());
         drop(store);
-        assert_eq!(services(directory.path()).1, 0, "the kernel stays as it is until a server answers");
+        assert_eq!(services(directory.path()).1, 0, "the outdated view must not be loaded");
     }
 
     #[test]
-    fn a_damaged_middle_is_no_torn_end() {
+    fn distinguishes_corruption_from_truncation() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let mut log = std::fs::read(directory.path().join(LOG)).unwrap();
@@ -363,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_takes_no_snapshot_keeps_no_agent_from_starting() {
+    fn opens_when_snapshot_cannot_be_written() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         std::fs::create_dir(directory.path().join("view.tmp")).unwrap();
@@ -376,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_does_not_fit_ends_the_log_and_leaves_nothing_behind() {
+    fn replay_stops_cleanly_at_invalid_update() {
         let directory = tempfile::tempdir().unwrap();
         filled(directory.path());
         let (mut store, _) = Store::open(directory.path()).unwrap();
@@ -390,9 +399,9 @@ mod tests {
     }
 
     #[test]
-    fn two_agents_do_not_share_a_directory() {
+    fn directory_lock_is_exclusive() {
         let directory = tempfile::tempdir().unwrap();
-        let _held = Store::open(directory.path()).unwrap();
+        let _first = Store::open(directory.path()).unwrap();
         assert!(matches!(Store::open(directory.path()), Err(StateError::InUse(_))));
     }
 }

@@ -1,8 +1,10 @@
-//! The stream to a server: views down; acknowledgements, heartbeats and pod reports up.
+//! The sync stream to a server. It receives view updates and sends acknowledgements, heartbeats and reports.
 //!
-//! Any server will do; a lost one is replaced after a short, jittered wait. INVARIANT: a revision is acknowledged only
-//! after it is in the state directory and the kernel serves it; a view that doesn't fold is dropped and asked for anew,
-//! while the kernel keeps what it has.
+//! The agent can use any server. When a stream ends, it tries the next one after a short, jittered backoff.
+//!
+//! Invariant: a revision is acknowledged only after the kernel is programmed and the revision has been written to the
+//! state directory (a failed write is logged and does not block it). If an update does not apply, the view is discarded
+//! and requested in full, while the kernel keeps its rules.
 
 mod line;
 
@@ -34,74 +36,75 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-/// After so many attempts in vain the certificate is doubted.
+/// Consecutive failed attempts after which the node tries to rejoin, in case its certificate is the cause.
 const IN_VAIN: u32 = 4;
-/// First and longest wait before the next server is tried.
+/// Initial and maximum delay before the next server is tried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
-/// A stream that lasted so long was a good one: the next wait is the shortest again.
+/// A stream that lasts longer than this resets the backoff.
 const SETTLED: Duration = Duration::from_secs(5);
-/// Messages waiting for the socket.
+/// Capacity of the outgoing message queue.
 const OUTBOUND: usize = 16;
-/// Pods in one report.
+/// Maximum number of pods in one status report.
 const REPORT_PODS: usize = 256;
-/// Parts of one step held at most: a step larger than this many messages is no step.
+/// Maximum number of parts buffered for one update.
 const PARTS: usize = 100_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a server gets to answer a Hello: it may have to find its leader first.
+/// Time limit for the response to a [`Hello`]. The server may have to find its leader first.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamEnd {
-    /// The server can't be reached.
-    #[error("can't connect: {}", innermost(.0))]
+    /// The server is unreachable.
+    #[error("failed to connect: {}", innermost(.0))]
     Connect(#[from] tonic::transport::Error),
-    /// There is no certificate to show.
+    /// The node has no usable certificate.
     #[error(transparent)]
     Certificate(#[from] NoCertificate),
-    /// The server ended it.
+    /// The server ended the stream with an error status.
     #[error("{}", .0.message())]
     Status(#[from] tonic::Status),
-    /// The server said why it leaves.
-    #[error("server says goodbye: {0}")]
+    /// The server closed the stream deliberately, for the given reason.
+    #[error("the server closed the stream: {0}")]
     Goodbye(String),
-    /// The server closed it without a word.
+    /// The stream closed without a reason.
     #[error("stream closed")]
     Closed,
-    /// The server is there, and doesn't answer.
-    #[error("no answer to Hello within {} s", HELLO_TIMEOUT.as_secs())]
+    /// The server accepted the connection but did not respond to the [`Hello`] in time.
+    #[error("no response to Hello within {} s", HELLO_TIMEOUT.as_secs())]
     Mute,
     /// The server belongs to another cluster.
     #[error(
-        "this node belongs to cluster {ours}, the server to cluster {theirs}: point the agent at its own servers, or remove its state directory"
+        "this node belongs to cluster {ours}, but the server belongs to cluster {theirs}; point the agent at \
+             its own servers or remove its state directory"
     )]
     OtherCluster {
-        /// Ours, from the state directory.
+        /// The cluster ID in the node's state directory.
         ours: String,
-        /// The server's.
+        /// The server's cluster ID.
         theirs: String,
     },
-    /// The view is broken.
-    #[error("{0}; asking for the whole view")]
+    /// An update did not apply to the view.
+    #[error("{0}; requesting the full view")]
     Fold(#[from] FoldError),
-    /// The node must introduce itself with its new address.
+    /// The node's address changed, so it must reconnect with a new [`Hello`].
     #[error("the node's address changed")]
     AddressChanged,
-    /// A step that never ends.
-    #[error("a step of more than {PARTS} parts")]
+    /// An update exceeded the limit on its number of parts.
+    #[error("received an update with more than {PARTS} parts")]
     Endless,
 }
 
-/// What the stream says of the node in its Hello.
+/// The settings for opening a sync stream.
 #[derive(Clone, Debug)]
 pub struct Greeting {
-    /// Hello as far as it never changes.
+    /// Template of the first message. The cluster ID, revision and digest are filled in for each stream.
     pub hello: Hello,
-    /// Servers, `host:port`.
+    /// The configured servers, as `host:port`.
     pub servers: Vec<String>,
 }
 
-/// The task.
+/// The task that maintains the sync stream.
 pub struct Sync {
     greeting: Greeting,
     certificate: Arc<Certificate>,
@@ -111,20 +114,20 @@ pub struct Sync {
     progress: watch::Receiver<Progress>,
     store: Arc<Mutex<Store>>,
     cluster: Welcome,
-    /// What this host's workloads are, for the servers.
+    /// The report on this host's workloads.
     report: Arc<Report>,
-    /// Where others find the stream's connection, while there is one.
+    /// Shares the current connection with other tasks. `None` while disconnected.
     channel: watch::Sender<Option<Channel>>,
     standing: Arc<Standing>,
     /// The node's primary address, if it can change, and the host's conditions.
     node_ip: watch::Receiver<IpAddr>,
     host: watch::Receiver<HostReport>,
-    /// The view could be saved when that was last tried.
+    /// Whether the last snapshot was saved, so that only changes of this state are logged.
     saves: bool,
 }
 
 impl Sync {
-    /// Makes the task.
+    /// Creates the task. `cluster` holds the cluster's settings as saved in `store`.
     #[must_use]
     pub fn new(
         (greeting, certificate): (Greeting, Arc<Certificate>),
@@ -151,14 +154,14 @@ impl Sync {
         }
     }
 
-    /// Tells this report, and shares its connection with others.
+    /// Sends the workload `report` to the servers, and publishes the current connection on `channel`.
     #[must_use]
     pub fn sharing(mut self, report: Arc<Report>, channel: watch::Sender<Option<Channel>>) -> Self {
         (self.report, self.channel) = (report, channel);
         self
     }
 
-    /// With whom it tells which server it has a stream to.
+    /// Reports the connected server to `status`.
     #[must_use]
     pub fn tells(mut self, standing: Arc<Standing>) -> Self {
         self.standing = standing;
@@ -172,7 +175,7 @@ impl Sync {
         self
     }
 
-    /// Puts the node's current address into the Hello.
+    /// Updates the [`Hello`] with the node's current address.
     fn take_node_ip(&mut self) {
         let (new, hello) = (*self.node_ip.borrow_and_update(), &mut self.greeting.hello);
         let Some(old) = hello.node_ips.first_mut().map(|ip| std::mem::replace(ip, new.to_string())) else { return };
@@ -182,13 +185,13 @@ impl Sync {
         }
     }
 
-    /// The book that pods are reported from.
+    /// Returns the queue of pod reports that this task sends.
     #[must_use]
     pub fn book(&self) -> Arc<Book> {
         self.book.clone()
     }
 
-    /// Keeps a stream to some server until cancelled.
+    /// Maintains a stream to one of the servers until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         metrics::gauge!("fairlead_agent_connected").set(0.0);
         let mut at = rand::rng().random_range(0..self.greeting.servers.len().max(1));
@@ -212,13 +215,13 @@ impl Sync {
                 mutant::flush();
             }
             let said = end.to_string();
-            // The same trouble at every attempt is said once; the rules stay all the while.
+            // Log a repeated error only at debug level.
             if said == last {
-                tracing::debug!(server, reason = said, "still no stream to a server");
+                tracing::debug!(server, reason = said, "still not connected to a server");
             } else if matches!(end, StreamEnd::OtherCluster { .. }) || is_refusal(&end) {
-                tracing::error!(server, reason = said, "the server refuses this node");
+                tracing::error!(server, reason = said, "the server rejected this node");
             } else {
-                tracing::warn!(server, reason = said, "no stream to a server; the rules stay as they are");
+                tracing::warn!(server, reason = said, "not connected to a server; existing rules stay in place");
             }
             in_vain = if begun.elapsed() > SETTLED || is_refusal(&end) { 0 } else { in_vain + 1 };
             if in_vain.is_multiple_of(IN_VAIN) && in_vain > 0 {
@@ -236,7 +239,7 @@ impl Sync {
         }
     }
 
-    /// One stream, to its end.
+    /// Runs one stream and returns why it ended.
     async fn stream(&mut self, server: &str) -> StreamEnd {
         match self.try_stream(server).await {
             Ok(never) => match never {},
@@ -346,7 +349,7 @@ impl Sync {
                 Ok(())
             }
             Some(server_message::Kind::Goodbye(goodbye)) => Err(StreamEnd::Goodbye(goodbye.reason)),
-            // A later server may say more than we know.
+            // Ignore message kinds added by newer servers.
             None => Ok(()),
         }
     }
@@ -356,7 +359,7 @@ impl Sync {
         if !ours.is_empty() && *ours != welcome.cluster_id {
             return Err(StreamEnd::OtherCluster { ours: ours.clone(), theirs: welcome.cluster_id.clone() });
         }
-        // The same of every server.
+        // Clear the server's name, so that the saved settings are the same for every server.
         let cluster = Welcome { server: String::new(), ..welcome.clone() };
         if self.cluster != cluster {
             self.cluster = cluster;
@@ -370,7 +373,7 @@ impl Sync {
         Ok(())
     }
 
-    /// A whole step: into the view, onto the disk, then to whoever waits for it.
+    /// Applies a complete update to the view, saves it, and only then publishes it.
     async fn fold(&mut self, mut parts: Vec<NodeDelta>, line: &mut Line) -> Result<(), StreamEnd> {
         line.trace(&mut parts, &self.greeting.hello.node_name);
         let whole = parts.first().is_some_and(|part| part.from.is_none());
@@ -386,7 +389,8 @@ impl Sync {
         line.acknowledge(&progress).await
     }
 
-    /// Writes the whole view. A full disk doesn't keep the kernel from being programmed.
+    /// Writes a snapshot of the view. Failures are only logged, so that a full disk does not prevent programming the
+    /// kernel.
     async fn save(&mut self) {
         let bytes = self.shared.look(|view| snapshot(&self.cluster, view));
         let store = self.store.clone();
@@ -394,16 +398,17 @@ impl Sync {
         let written = aside(write).await.unwrap_or_else(|error| Err(std::io::Error::other(error)));
         match &written {
             Err(error) if self.saves => {
-                tracing::error!(%error, "the view can't be saved: after a restart this agent leaves the kernel as it is until a server answers");
+                tracing::error!(%error, "failed to save the view; after a restart, the rules will stay unchanged until a server is \
+                     reachable");
             }
-            Ok(()) if !self.saves => tracing::info!("the view can be saved again"),
+            Ok(()) if !self.saves => tracing::info!("saved the view after earlier failures"),
             _ => {}
         }
         self.saves = written.is_ok();
     }
 
     fn answer(&self, query: DataplaneQuery, answers: mpsc::Sender<DataplaneAnswer>) {
-        // More questions than are being answered are left to time out.
+        // If too many queries are in flight, drop this one and let it time out.
         let Ok(permit) = answers.try_reserve_owned() else {
             return;
         };
@@ -412,7 +417,8 @@ impl Sync {
     }
 }
 
-/// The servers that the agent was told of, and those that a server told it of since: members come and go.
+/// Returns the `configured` servers followed by the `learned` ones, without duplicates. Servers advertise the current
+/// members because membership can change.
 #[must_use]
 pub fn known(told: &[String], learned: &[String]) -> Vec<String> {
     let mut servers = told.to_vec();
@@ -426,7 +432,7 @@ pub fn known(told: &[String], learned: &[String]) -> Vec<String> {
     servers
 }
 
-/// What rules need to know of the cluster. Servers that are known by a name only are not in it.
+/// Returns the cluster-wide settings that the rules depend on. Servers known only by host name are omitted.
 #[must_use]
 pub fn cluster_facts(told: &[String], cluster: &Welcome) -> ClusterFacts {
     let servers = known(told, &cluster.servers);
@@ -436,7 +442,7 @@ pub fn cluster_facts(told: &[String], cluster: &Welcome) -> ClusterFacts {
     }
 }
 
-/// The innermost reason of an error, which is what a person can act on.
+/// Returns the message of the innermost source of `error`, which is the actionable one.
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
@@ -450,8 +456,8 @@ fn is_refusal(end: &StreamEnd) -> bool {
     matches!(end, StreamEnd::Status(status) if matches!(status.code(), FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated))
 }
 
-/// A silent server is asked after this time whether it is there, and left after as much again: no change reaches this node
-/// meanwhile, and others soon believe it dead.
+/// Returns the HTTP/2 keepalive interval, which is also the keepalive timeout. It is short because a node connected to
+/// a dead server receives no changes, and its lease soon expires.
 fn patience(hello: &Hello) -> Duration {
     Duration::from_secs(u64::from(hello.grace_seconds / 2).clamp(2, 3))
 }

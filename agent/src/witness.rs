@@ -1,8 +1,10 @@
-//! How others read the kernel beside the loop that changes it, and still compare like with like.
+//! Consistent kernel reads that run concurrently with the reconcile loop.
 //!
-//! Who wants to read says so first; from then on what the loop executes is noted. When the reading is done, the loop gives
-//! what the kernel should hold and what was executed meanwhile: replayed on the reading, the two belong together.
-//! INVARIANT: a change that the kernel refused, or too many of them, spoil a reading, and that is said.
+//! A reader first registers with the loop, which then records every operation that it executes. When the read finishes,
+//! the loop returns the desired rules and the recorded operations. Replaying those on the result makes it comparable
+//! with the desired rules.
+//!
+//! Invariant: a failed kernel update or too many operations invalidate a read, and the reader gets an error.
 
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::{Desired, Plane};
@@ -10,30 +12,30 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-/// Readers at once; the oldest one is given up for a newer.
+/// Maximum number of concurrent reads. A new read evicts the oldest.
 const READERS: usize = 8;
-/// Ops noted for one reader.
+/// Maximum number of operations recorded for one read.
 const OPS: usize = 100_000;
 
-/// A word to the loop.
+/// A request from a [`KernelReader`] to the reconcile loop.
 pub enum Ask<P: Plane> {
-    /// A reading begins; the answer is its number.
+    /// Registers a read. The reply is its ID.
     Begin(oneshot::Sender<u64>),
-    /// It is done; no answer: it is spoilt.
+    /// Finishes the read with this ID. The reply channel is dropped if the read was invalidated.
     End(u64, oneshot::Sender<Should<P>>),
 }
 
-/// What the kernel should hold.
+/// The desired rules at the end of a read.
 pub struct Should<P: Plane> {
-    /// That.
+    /// The desired rules.
     pub desired: Desired<P>,
-    /// Revision that it was compiled from.
+    /// The revision that they were compiled from.
     pub revision: u64,
-    /// What was executed since the reading began.
+    /// Operations executed since the read started.
     since: Vec<P::Op>,
 }
 
-/// The loop's notes.
+/// The reconcile loop's record of the reads in progress.
 pub struct Witnesses<P: Plane> {
     asks: Option<mpsc::Receiver<Ask<P>>>,
     last: u64,
@@ -47,13 +49,13 @@ impl<P: Plane> Default for Witnesses<P> {
 }
 
 impl<P: Plane> Witnesses<P> {
-    /// Listens.
+    /// Creates an empty record that serves `requests`.
     #[must_use]
     pub fn new(asks: mpsc::Receiver<Ask<P>>) -> Self {
         Self { asks: Some(asks), ..Self::default() }
     }
 
-    /// The next word; never, if nobody can ask.
+    /// Waits for the next request. Never completes once all senders are dropped.
     pub async fn asked(&mut self) -> Ask<P> {
         if let Some(asks) = &mut self.asks
             && let Some(ask) = asks.recv().await
@@ -64,7 +66,7 @@ impl<P: Plane> Witnesses<P> {
         std::future::pending().await
     }
 
-    /// Notes what the kernel took.
+    /// Records operations that the kernel accepted, and invalidates reads that exceed the limit.
     pub fn executed(&mut self, ops: &[P::Op]) {
         self.since.retain(|_, since| since.len() + ops.len() <= OPS);
         for since in self.since.values_mut() {
@@ -72,12 +74,12 @@ impl<P: Plane> Witnesses<P> {
         }
     }
 
-    /// Part of a batch may be in the kernel: readings made meanwhile prove nothing.
+    /// Invalidates all reads in progress. Call this after a failed batch, which may be partly applied.
     pub fn refused(&mut self) {
         self.since.clear();
     }
 
-    /// Answers.
+    /// Responds to a request, given the current desired rules and their revision.
     pub fn answer(&mut self, ask: Ask<P>, desired: Option<&Desired<P>>, revision: u64) {
         match ask {
             Ask::Begin(reply) => {
@@ -98,30 +100,30 @@ impl<P: Plane> Witnesses<P> {
     }
 }
 
-/// Why a reading says nothing.
+/// Why a consistent read failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Unread {
-    /// The kernel can't be read.
+    /// The kernel could not be read.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// There is nothing to compare with.
-    #[error("the node has no rules to compare with yet, or they changed too much while the kernel was read: ask again")]
+    /// There are no desired rules yet, or the read was invalidated.
+    #[error("the node has no desired rules yet, or they changed too much while the kernel was being read; try again")]
     Spoilt,
 }
 
-/// Reads the kernel beside the loop; blocks.
+/// Reads the kernel concurrently with the reconcile loop.
 pub struct Reader<P: Plane> {
-    /// The kernel.
+    /// The kernel to read.
     pub kernel: Arc<dyn Kernel<P>>,
-    /// The way to the loop.
+    /// Sends requests to the reconcile loop.
     pub asks: mpsc::Sender<Ask<P>>,
 }
 
 impl<P: Plane> Reader<P> {
-    /// What the kernel holds, beside what it should hold.
+    /// Returns the kernel's rules and the desired rules as of the same moment. Blocks.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns [`ReadError`] if the kernel cannot be read or the read is invalidated.
     pub fn read(&self) -> Result<(P::Observed, Should<P>), Unread> {
         let (reply, begun) = oneshot::channel();
         self.asks.blocking_send(Ask::Begin(reply)).map_err(|_| Unread::Spoilt)?;

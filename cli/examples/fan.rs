@@ -1,5 +1,5 @@
-//! The fan-out load program of `make bench`: how long a write takes to reach many watchers, or many nodes, of one server,
-//! and what the server pays for them. It measures and prints; it judges nothing.
+//! The fan-out benchmark of `make bench`: how long a write takes to reach many watchers or nodes of one server, and the
+//! server's CPU and memory cost for them. It prints results and enforces no thresholds.
 
 mod etcd;
 mod lean;
@@ -19,16 +19,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// Watchers of one connection.
+/// Watchers per connection.
 const STREAMS: usize = 500;
-/// Streams that are being opened at once: a server takes a bounded number of requests from one client.
+/// Maximum number of streams being opened at once, because the server limits each client's requests in flight.
 const OPENING: u64 = 256;
-/// Time for one write to reach everybody.
+/// Time limit for one write to reach all listeners.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Nodes' lease, seconds: the measured machine is too busy for a short one.
+/// Lease of the simulated nodes, in seconds. The machine is too busy for a short one.
 const GRACE: u32 = 600;
 
-/// Fan-out of one server.
+/// Benchmark the fan-out of changes from one server.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -37,32 +37,39 @@ struct Args {
 
 #[derive(Subcommand)]
 enum What {
-    /// Write → its event at many watchers
+    /// Measure the latency from a write to its event at many watchers
     Watchers {
+        /// The store to benchmark
         #[arg(long, value_enum)]
         on: Store,
-        /// host:port
+        /// gRPC address of the server, as HOST:PORT
         #[arg(long)]
         server: String,
-        /// Its process
+        /// Process ID of the server, for measuring its CPU and memory
         #[arg(long)]
         pid: u32,
+        /// Comma-separated numbers of watchers to measure
         #[arg(long, value_delimiter = ',', default_value = "1,1000,10000")]
         counts: Vec<usize>,
+        /// Number of writes per measurement
         #[arg(long, default_value_t = 60)]
         rounds: u64,
     },
-    /// A pod's change → its delta at many nodes
+    /// Measure the latency from a pod change to its delta at many simulated nodes
     Nodes {
+        /// gRPC address of the server, as HOST:PORT
         #[arg(long)]
         server: String,
+        /// Process ID of the server, for measuring its CPU and memory
         #[arg(long)]
         pid: u32,
+        /// Comma-separated numbers of nodes to measure
         #[arg(long, value_delimiter = ',', default_value = "1000,5000")]
         counts: Vec<usize>,
+        /// Number of pod changes per measurement
         #[arg(long, default_value_t = 200)]
         rounds: u64,
-        /// Nodes that share a connection; a real agent has its own
+        /// Nodes per connection; a real agent has its own connection
         #[arg(long, default_value = "500")]
         streams: NonZeroUsize,
     },
@@ -99,7 +106,7 @@ async fn connect(server: &str, count: usize) -> anyhow::Result<Vec<Line>> {
     Ok(lines)
 }
 
-/// What a process has used so far: processor time, and the memory that it holds.
+/// A process's cumulative CPU time and current resident memory.
 #[derive(Clone, Copy)]
 struct Usage {
     cpu: Duration,
@@ -108,7 +115,7 @@ struct Usage {
 
 fn usage(pid: u32) -> anyhow::Result<Usage> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Fields 14 and 15, in hundredths of a second; the second field may hold spaces.
+    // utime and stime are fields 14 and 15, in hundredths of a second. Field 2 can contain spaces.
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
     let ticks = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok()).context("stat");
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
@@ -116,19 +123,20 @@ fn usage(pid: u32) -> anyhow::Result<Usage> {
     Ok(Usage { cpu: Duration::from_millis((ticks(11)? + ticks(12)?) * 10), rss_kib: rss.context("VmRSS")? })
 }
 
-/// Times at which the listeners of a round heard of it.
+/// Collects the times at which listeners received each round's change.
 struct Heard {
     times: mpsc::UnboundedReceiver<(u64, Instant)>,
 }
 
 impl Heard {
-    /// Waits for all of a round's; milliseconds since its write began, sorted.
+    /// Waits until `count` listeners have received `round`. Returns their sorted latencies in milliseconds since
+    /// `started`.
     async fn all(&mut self, (round, count): (u64, usize), begun: Instant) -> anyhow::Result<Vec<f64>> {
         let mut heard = Vec::with_capacity(count);
         while heard.len() < count {
             let next = tokio::time::timeout(PATIENCE, self.times.recv()).await;
             let (of, at) =
-                next.with_context(|| format!("{} of {count} heard", heard.len()))?.context("all are gone")?;
+                next.with_context(|| format!("timed out: only {} of {count} listeners received the change", heard.len()))?.context("all listeners have exited")?;
             if of == round {
                 heard.push(at.saturating_duration_since(begun).as_secs_f64() * 1e3);
             }
@@ -138,7 +146,7 @@ impl Heard {
     }
 }
 
-/// Prints what a number of listeners cost and got.
+/// The latencies and the server's resource usage for one number of listeners.
 struct Report {
     what: String,
     count: usize,
@@ -158,13 +166,14 @@ impl Report {
         let at = |times: &[f64], percent: usize| {
             times.get((times.len() * percent / 100).min(times.len().saturating_sub(1))).copied().unwrap_or(f64::NAN)
         };
-        #[allow(clippy::cast_precision_loss, reason = "figures for people")]
+        #[allow(clippy::cast_precision_loss, reason = "display only")]
         let (count, rounds, kib) =
             (self.count as f64, self.rounds as f64, self.idle.rss_kib.saturating_sub(self.before.rss_kib) as f64);
         let cpu = self.ended.cpu.saturating_sub(self.begun.cpu).as_secs_f64() * 1e6 / rounds / count;
         println!(
-            "{:22} {:6}: write → one of them p50 {:7.2} ms, p99 {:7.2} ms; → the last p50 {:7.2} ms, p99 {:7.2} ms; \
-             the server: {cpu:6.1} µs a change and listener, {:6.1} KiB an idle listener, {} MiB in all",
+            "{:22} {:6}: write → one of them p50 {:7.2} ms, p99 {:7.2} ms; → the last p50 {:7.2} ms, p99 \
+                 {:7.2} ms; server: {cpu:6.1} µs per change and listener, {:6.1} KiB per idle listener, {} MiB \
+                 total",
             self.what,
             self.count,
             at(&self.all, 50),
@@ -210,16 +219,16 @@ async fn watchers(on: Store, (server, pid): (&str, u32), (count, rounds): (usize
     let what = format!("{} watchers", if on == Store::Fairlead { "fairlead" } else { "etcd" });
     Report { what, count, before, idle, begun, ended, rounds, all, last }.print();
     tasks.shutdown().await;
-    // The server lets go of the streams.
+    // Give the server time to release the streams.
     tokio::time::sleep(Duration::from_secs(1)).await;
     Ok(())
 }
 
-/// Waits until few enough of those before are still being opened.
+/// Waits until stream `index` can be opened without exceeding [`MAX_OPENING`].
 async fn take_turn(opened: &AtomicU64, index: usize) -> anyhow::Result<()> {
     let begun = Instant::now();
     while index as u64 >= opened.load(Ordering::Relaxed) + OPENING {
-        ensure!(begun.elapsed() < PATIENCE, "no more streams are opened: {index} are asked for");
+        ensure!(begun.elapsed() < PATIENCE, "timed out waiting for streams to open; {index} requested");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     Ok(())
@@ -232,7 +241,7 @@ async fn wait_until(
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
     while opened.load(Ordering::Relaxed) < count as u64 {
-        ensure!(begun.elapsed() < PATIENCE * 2, "{} of {count} are there", opened.load(Ordering::Relaxed));
+        ensure!(begun.elapsed() < PATIENCE * 2, "timed out: only {} of {count} streams are open", opened.load(Ordering::Relaxed));
         if let Some(ended) = tasks.try_join_next() {
             ended??;
         }
@@ -259,7 +268,7 @@ async fn apply(line: &Line, object: &serde_json::Value, status: bool) -> anyhow:
     Ok(ObjectResponse::decode(line.call("/fairlead.v1.Objects/Apply")?.ask(&request).await?)?.revision)
 }
 
-/// Writes what is watched.
+/// Writes the watched object.
 async fn write(on: Store, line: &Line, round: u64) -> anyhow::Result<()> {
     if on == Store::Etcd {
         let request = etcd::Request { key: ETCD_KEY.to_vec(), value: lean::payload(round).into_bytes() };
@@ -267,14 +276,14 @@ async fn write(on: Store, line: &Line, round: u64) -> anyhow::Result<()> {
     }
     let input = lean::service("watched", round);
     if round == 0 {
-        // It may be there already: then the update works, and else it says why not.
+        // The object may exist already. Any other failure surfaces in the update below.
         let _ =
             line.call("/fairlead.v1.Objects/Create")?.ask(&CreateRequest { input: input.clone(), options: None }).await;
     }
     line.call("/fairlead.v1.Objects/Update")?.ask(&UpdateRequest { input, options: None }).await.map(drop)
 }
 
-/// A `WatchResponse` without its object: of neither store is the value decoded.
+/// A `WatchResponse` without its object, so that the value is decoded for neither store.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Event {
     #[prost(enumeration = "EventType", tag = "1")]
@@ -312,7 +321,7 @@ struct EtcdKey {
     key: Vec<u8>,
 }
 
-/// etcd's `WatchResponse`, as far as it is used.
+/// The fields of etcd's `WatchResponse` that this benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdEvents {
     #[prost(bool, tag = "3")]
@@ -366,7 +375,7 @@ async fn nodes((server, pid): (&str, u32), (count, rounds): (usize, u64), stream
         tasks.spawn(async move { node(line, index, &tell, counts).await });
     }
     wait_until(&opened, count, &mut tasks).await?;
-    // Node objects come in while the streams open; then all is quiet.
+    // Let the writes of the Node objects, which the new streams cause, settle.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let idle = usage(pid)?;
     let (mut heard, mut all, mut last) = (Heard { times }, Vec::new(), Vec::new());
@@ -382,13 +391,14 @@ async fn nodes((server, pid): (&str, u32), (count, rounds): (usize, u64), stream
     let ended = usage(pid)?;
     Report { what: "fairlead nodes".into(), count, before, idle, begun, ended, rounds, all, last }.print();
     let sent = bytes.load(Ordering::Relaxed) / rounds / count as u64;
-    println!("{:22} {count:6}: {sent} bytes a change and node; {streams} on each connection", "");
+    println!("{:22} {count:6}: {sent} bytes per change and node; {streams} nodes per connection", "");
     tasks.shutdown().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     Ok(())
 }
 
-/// A `ServerMessage`, as far as it is acknowledged: real nodes decode the rest on processors of their own.
+/// The fields of a `ServerMessage` needed to acknowledge it. The rest is skipped because real nodes decode it on their
+/// own CPUs.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Told {
     #[prost(message, optional, tag = "2")]
@@ -403,7 +413,7 @@ struct Delta {
     more: bool,
 }
 
-/// A node that acknowledges what it gets, and programs nothing.
+/// Simulates a node that acknowledges every delta without programming anything.
 async fn node(
     line: Line,
     index: usize,

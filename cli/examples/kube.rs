@@ -1,5 +1,5 @@
-//! The load program of `make bench` for Kubernetes' API: lists as kubectl asks for them and watches, each beside the same over
-//! gRPC. It measures and prints; it judges nothing.
+//! The REST API benchmark of `make bench`: kubectl-style lists and watches, each compared with the same operation over
+//! gRPC. It prints results and enforces no thresholds.
 
 use anyhow::{Context as _, ensure};
 use clap::{Parser, ValueEnum};
@@ -15,31 +15,36 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-/// Lists and watches of one server's two faces.
+/// Benchmark lists and watches over the REST and gRPC APIs of one server.
 #[derive(Parser)]
 struct Args {
-    /// host:port of its gRPC
+    /// Address of the gRPC API, as HOST:PORT
     #[arg(long)]
     grpc: String,
-    /// host:port of its HTTPS, in plaintext
+    /// Address of the REST API, as HOST:PORT; it must serve plaintext
     #[arg(long)]
     https: String,
-    /// Its process, for the time that it takes
+    /// Process ID of the server, for measuring its CPU time
     #[arg(long)]
     pid: u32,
+    /// Number of Services to create and list
     #[arg(long, default_value_t = 100)]
     services: usize,
+    /// Number of concurrent list clients
     #[arg(long, default_value_t = 16)]
     clients: usize,
+    /// Duration of each list measurement, in seconds
     #[arg(long, default_value_t = 4)]
     seconds: u64,
+    /// Number of watchers
     #[arg(long, default_value_t = 1000)]
     watchers: usize,
+    /// Number of changes per watch measurement
     #[arg(long, default_value_t = 30)]
     changes: usize,
 }
 
-/// A face of the server.
+/// The API and response format to measure.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Face {
     Grpc,
@@ -108,7 +113,7 @@ fn request(args: &Args, face: Face, query: &str) -> anyhow::Result<hyper::Reques
     Ok(hyper::Request::get(uri).header("host", &args.https).header("accept", accept).body(Empty::new())?)
 }
 
-/// Clients that list all the while; how many lists a second they get.
+/// Runs clients that list continuously, and returns the total number of lists per second.
 async fn lists(args: &Args, face: Face) -> anyhow::Result<f64> {
     let done = Arc::new(AtomicU64::new(0));
     let until = Instant::now() + Duration::from_secs(args.seconds);
@@ -126,7 +131,7 @@ async fn lists(args: &Args, face: Face) -> anyhow::Result<f64> {
                             namespace: SPACE.into(),
                             ..ListRequest::default()
                         };
-                        ensure!(!objects.list(asked).await?.into_inner().items.is_empty(), "an empty list");
+                        ensure!(!objects.list(asked).await?.into_inner().items.is_empty(), "the list is empty");
                         done.fetch_add(1, Ordering::Relaxed);
                     }
                     anyhow::Ok(())
@@ -142,7 +147,7 @@ async fn lists(args: &Args, face: Face) -> anyhow::Result<f64> {
                         let answer = sender.send_request(request(&own, face, "limit=500")?).await?;
                         ensure!(answer.status() == 200, "{}", answer.status());
                         let bytes = answer.into_body().collect().await?.to_bytes();
-                        ensure!(bytes.len() > 1_000, "a short list");
+                        ensure!(bytes.len() > 1_000, "the list response is too short");
                         done.fetch_add(1, Ordering::Relaxed);
                     }
                     anyhow::Ok(())
@@ -157,18 +162,18 @@ async fn lists(args: &Args, face: Face) -> anyhow::Result<f64> {
     let spent = cpu(args.pid)? - before;
     let rate = count as f64 / args.seconds as f64;
     println!(
-        "  {:12} {rate:6.0} lists/s, {:5.0} us of the server's CPU each",
+        "  {:12} {rate:6.0} lists/s, {:5.0} us of server CPU each",
         face.name(),
         spent * 1e6 / count.max(1) as f64
     );
     Ok(rate)
 }
 
-/// Watchers that each hear of every change; the server's microseconds of CPU for one change to one of them.
+/// Delivers changes to many watchers, and returns the server's CPU time per change and watcher in microseconds.
 async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
     let (heard, mut news) = mpsc::unbounded_channel();
     let mut watching = tokio::task::JoinSet::new();
-    // Some connections of gRPC, each with many streams, as its clients do; one a watcher for HTTP/1.1.
+    // Like real clients, gRPC multiplexes many watches per connection, while HTTP/1.1 needs one connection each.
     let mut channels = Vec::new();
     for _ in 0..args.watchers.div_ceil(500) {
         channels.push(grpc(args).await?);
@@ -199,7 +204,7 @@ async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
                     sender.send_request(request(args, face, "watch=true&resourceVersion=0&allowWatchBookmarks=true")?);
                 let mut body = answer.await?.into_body();
                 watching.spawn(async move {
-                    let _kept = sender;
+                    let _connection = sender;
                     let mut left = Vec::new();
                     while let Some(Ok(frame)) = body.frame().await {
                         left.extend_from_slice(frame.data_ref().map(Bytes::as_ref).unwrap_or_default());
@@ -221,7 +226,7 @@ async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
         let begun = Instant::now();
         apply(&mut objects, "kube-0", 1 + round + face as usize * 10_000).await?;
         for _ in 0..args.watchers {
-            tokio::time::timeout(Duration::from_secs(10), news.recv()).await?.context("no watcher is left")?;
+            tokio::time::timeout(Duration::from_secs(10), news.recv()).await?.context("all watchers have exited")?;
         }
         times.push(begun.elapsed().as_secs_f64() * 1e3);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -236,18 +241,19 @@ async fn watches(args: &Args, face: Face) -> anyhow::Result<f64> {
 fn told(face: Face, mut times: Vec<f64>, spent: f64) {
     times.sort_by(f64::total_cmp);
     println!(
-        "  {:12} write -> last watcher p50 {:.1} ms, p99 {:.1} ms; {spent:.1} us of the server's CPU a change and watcher",
+        "  {:12} write -> last watcher p50 {:.1} ms, p99 {:.1} ms; {spent:.1} us of server CPU per change and \
+             watcher",
         face.name(),
         times[times.len() / 2],
         times[times.len() * 99 / 100],
     );
 }
 
-/// Seconds of CPU that a process has used.
+/// Returns the CPU time that a process has used, in seconds.
 fn cpu(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let after = stat.rsplit_once(')').context("no such process")?.1;
     let fields: Vec<&str> = after.split_whitespace().collect();
-    let ticks: f64 = fields.get(11..13).context("a short line")?.iter().filter_map(|one| one.parse::<f64>().ok()).sum();
+    let ticks: f64 = fields.get(11..13).context("too few fields in /proc/PID/stat")?.iter().filter_map(|one| one.parse::<f64>().ok()).sum();
     Ok(ticks / 100.0)
 }

@@ -1,5 +1,6 @@
-//! The load program of `make bench`: the same load on Fairlead and on etcd, and the time from an endpoint's change to the
-//! programmed rule and the first answered connection. It measures and prints; it judges nothing.
+//! The load generator of `make bench`. It runs the same load against Fairlead and etcd, and measures the time from an
+//! endpoint change to the programmed rule and the first successful connection. It prints results and enforces no
+//! thresholds.
 
 mod etcd;
 mod lean;
@@ -20,7 +21,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tonic::transport::Channel;
 
-/// Load and latency against servers on loopback or in a network namespace.
+/// Measure throughput and latency of servers on loopback or in a network namespace.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -29,48 +30,57 @@ struct Args {
 
 #[derive(Subcommand)]
 enum What {
-    /// Closed-loop clients, each doing one operation after another
+    /// Run closed-loop clients, each with one request in flight
     Load {
+        /// The store to benchmark
         #[arg(long, value_enum)]
         on: Store,
+        /// The operation that each client repeats
         #[arg(long, value_enum)]
         op: Op,
-        /// host:port of every server
+        /// Comma-separated addresses of all servers, as HOST:PORT
         #[arg(long, value_delimiter = ',')]
         servers: Vec<String>,
+        /// Comma-separated numbers of clients to measure
         #[arg(long, value_delimiter = ',', default_value = "1,16,128,512")]
         clients: Vec<usize>,
+        /// Duration of each measurement, in seconds
         #[arg(long, default_value_t = 4)]
         seconds: u64,
     },
-    /// Answer every call as soon as HTTP/2 lets it: measured as a store, it shows what any store's calls cost at least
+    /// Run a no-op gRPC server, as a baseline for the minimum cost of a call
     Nothing {
+        /// Address to listen on
         #[arg(long)]
         listen: SocketAddr,
     },
-    /// Kill the leader; print the time until a write through one of the others succeeds, milliseconds, and who was killed
+    /// Kill the leader, then print the milliseconds until a write succeeds on another server, and the killed process ID
     Failover {
+        /// The store to benchmark
         #[arg(long, value_enum)]
         on: Store,
-        /// host:port of every server
+        /// Comma-separated addresses of all servers, as HOST:PORT
         #[arg(long, value_delimiter = ',')]
         servers: Vec<String>,
-        /// Their processes, in the same order
+        /// Process IDs of the servers, in the same order
         #[arg(long, value_delimiter = ',')]
         pids: Vec<i32>,
-        /// Ask it to stop instead; print the longest time between two writes meanwhile
+        /// Send SIGTERM instead of SIGKILL, and print the longest gap between two writes
         #[arg(long)]
         planned: bool,
     },
-    /// Endpoint change → programmed → first answered connection, with many services
+    /// Measure the time from an endpoint change until it is programmed and until a connection succeeds
     Endpoint {
+        /// gRPC address of the server, as HOST:PORT
         #[arg(long)]
         server: String,
+        /// Number of other Services to create first
         #[arg(long, default_value_t = 1000)]
         services: usize,
+        /// Number of changes to measure
         #[arg(long, default_value_t = 20)]
         rounds: usize,
-        /// Address of the pod, on this host's loopback
+        /// Address of the test pod, on this host's loopback interface
         #[arg(long, default_value = "10.244.0.2:8080")]
         pod: SocketAddr,
         /// Node whose agent programs the rules
@@ -108,13 +118,13 @@ async fn main() -> anyhow::Result<()> {
     }
 }
 
-/// Bytes of an answer with such an object.
+/// Size of the no-op server's response, about that of a response with the benchmark's Service.
 const ANSWER: u32 = 800;
 
 async fn load(what: (Store, Op), servers: &[String], clients: usize, lasting: Duration) -> anyhow::Result<()> {
     let (on, op) = what;
     ensure!(!servers.is_empty(), "no servers");
-    // One connection a server for up to 64 clients each, as a client library would share them.
+    // Share connections as a client library would: at least one per server, with up to 64 clients each.
     let mut channels = Vec::new();
     for index in 0..clients.div_ceil(64).max(servers.len()) {
         let server = &servers[index % servers.len()];
@@ -171,7 +181,7 @@ async fn fairlead_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -
     let name = format!("load-{client}");
     let service = |round: u64| lean::service(&name, round);
     let options = || Some(WriteOptions::default());
-    // It may be there from an earlier round: then the updates work, and else they say why not.
+    // The object may exist from an earlier run. Any other failure surfaces in the requests below.
     let create = CreateRequest { input: service(0), options: options() };
     let _ = line.call("/fairlead.v1.Objects/Create")?.ask(&create).await;
     let (mut update, mut get) = (line.call("/fairlead.v1.Objects/Update")?, line.call("/fairlead.v1.Objects/Get")?);
@@ -214,7 +224,7 @@ async fn etcd_client(line: Line, op: Op, client: usize, stop: &AtomicBool) -> an
     Ok(latencies)
 }
 
-/// etcd's `StatusResponse`, as far as it is used.
+/// The fields of etcd's `StatusResponse` that this benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct EtcdStatus {
     #[prost(message, optional, tag = "1")]
@@ -229,9 +239,9 @@ struct EtcdHeader {
     member_id: u64,
 }
 
-/// Time for one attempt after the leader's end.
+/// Time limit for one write attempt during a failover.
 const ATTEMPT: Duration = Duration::from_millis(100);
-/// Time for which writes go on after a leader was asked to stop.
+/// How long writes continue after the leader receives SIGTERM.
 const HANDED_OVER: Duration = Duration::from_millis(1_500);
 
 async fn leads(on: Store, channel: Channel, server: &str) -> anyhow::Result<bool> {
@@ -260,7 +270,7 @@ async fn write_once(on: Store, channel: Channel, round: u64) -> anyhow::Result<(
 }
 
 async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
-    ensure!(servers.len() == pids.len() && servers.len() > 2, "three servers and their processes");
+    ensure!(servers.len() == pids.len() && servers.len() > 2, "at least three servers are required, each with a process ID in --pids");
     let mut channels = Vec::new();
     for server in servers {
         channels.push(Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?);
@@ -271,7 +281,7 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
             leader = Some(index);
         }
     }
-    let leader = leader.context("nobody leads")?;
+    let leader = leader.context("no server is the leader")?;
     let others: Vec<Channel> =
         (0..servers.len()).filter(|index| *index != leader).map(|index| channels[index].clone()).collect();
     for channel in &others {
@@ -279,7 +289,7 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
     }
     kill(Pid::from_raw(pids[leader]), if planned { Signal::SIGTERM } else { Signal::SIGKILL })?;
     let begun = Instant::now();
-    // A client at each of the others, which tries again at once.
+    // Run one client per remaining server, each retrying immediately.
     let mut clients = tokio::task::JoinSet::new();
     for channel in others {
         clients.spawn(async move {
@@ -296,7 +306,7 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
             }
             longest
         });
-        // A second one would write the same object.
+        // A second client would write the same object.
         if planned {
             break;
         }
@@ -308,7 +318,8 @@ async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) ->
     Ok(())
 }
 
-/// The pod's port answers only while `open`: a listener that comes and goes would not tell rules from refusals.
+/// Starts the test pod's listener. It stays open throughout, so that only the rules decide whether a connection
+/// succeeds.
 fn pod(address: SocketAddr) -> anyhow::Result<()> {
     let listener = TcpListener::bind(address).with_context(|| format!("pod address {address}"))?;
     std::thread::spawn(move || {
@@ -334,26 +345,27 @@ async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node:
         .and_then(|object| object.as_service())
         .and_then(|service| service.spec.as_ref())
         .map(|spec| spec.cluster_ip.clone());
-    let vip: SocketAddr = format!("{}:80", vip.context("no VIP")?).parse()?;
+    let vip: SocketAddr = format!("{}:80", vip.context("the Service has no ClusterIP")?).parse()?;
     apply(&objects, &bench_pod(address, true), false).await?;
     programmed(&mut cluster, 0).await?;
     let (mut answers, mut rules, mut connections) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..rounds {
         let down = apply(&objects, &bench_pod(address, false), true).await?;
         programmed(&mut cluster, down.revision).await?;
-        ensure!(!connects(vip, GONE), "a connection was answered without an endpoint");
+        ensure!(!connects(vip, GONE), "a connection succeeded although the Service has no ready endpoint");
         let begun = Instant::now();
         let up = apply(&objects, &bench_pod(address, true), true).await?;
         programmed(&mut cluster, up.revision).await?;
         rules.push(begun.elapsed());
     }
-    // One change after another, as soon as packets show the one before.
+    // Make each change as soon as connections reflect the previous one.
     for _ in 0..rounds {
         apply(&objects, &bench_pod(address, false), true).await?;
         tokio::task::spawn_blocking(move || until(vip, false)).await??;
         let begun = Instant::now();
         let connected = tokio::task::spawn_blocking(move || {
-            // Trying takes the processor from those who work: not before anything can have come of it.
+            // Connection attempts take CPU from the server and the agent, so wait until the change could have taken
+            // effect.
             std::thread::sleep(Duration::from_millis(1));
             until(vip, true).map(|()| begun.elapsed())
         });
@@ -361,7 +373,7 @@ async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node:
         answers.push(begun.elapsed());
         connections.push(connected.await??);
     }
-    let all = [("answer", answers), ("programmed (acknowledged)", rules), ("first answered connection", connections)];
+    let all = [("write response", answers), ("programmed (acknowledged)", rules), ("first answered connection", connections)];
     for (what, mut times) in all {
         times.sort_unstable();
         let at = |index: usize| times.get(index).copied().unwrap_or_default().as_secs_f64() * 1e3;
@@ -374,20 +386,21 @@ async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node:
     Ok(())
 }
 
-/// Time for an answer that is not to come, and for the first that is: a packet that was sent too early is lost, and a longer
-/// wait for it would be what is measured.
+/// Connect timeout when the connection is expected to fail.
 const GONE: Duration = Duration::from_millis(200);
+/// Connect timeout while waiting for the first success. A SYN that is sent too early is lost, so a longer timeout would
+/// dominate the measurement.
 const FIRST: Duration = Duration::from_millis(3);
 
 fn connects(vip: SocketAddr, within: Duration) -> bool {
     TcpStream::connect_timeout(&vip, within).is_ok()
 }
 
-/// Tries until connections are answered, or no longer.
+/// Polls until connections to `vip` succeed, or until they fail if `reachable` is false.
 fn until(vip: SocketAddr, answered: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     while connects(vip, if answered { FIRST } else { GONE }) != answered {
-        ensure!(begun.elapsed() < Duration::from_secs(30), "the change does not show");
+        ensure!(begun.elapsed() < Duration::from_secs(30), "the change did not take effect within 30 s");
         std::thread::sleep(Duration::from_micros(100));
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! The filling program of `make bench`: the same cluster of services and pods in Fairlead and in etcd, and how long a server
-//! that is started again takes until it answers. It measures and prints; it judges nothing.
+//! The data size benchmark of `make bench`. It loads the same Services and Pods into Fairlead and etcd, and measures
+//! how long a restarted server takes to serve a read. It prints results and enforces no thresholds.
 
 mod etcd;
 
@@ -17,34 +17,38 @@ use std::time::{Duration, Instant};
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 
-/// Clients that fill at once.
+/// Number of concurrent clients that create objects.
 const CLIENTS: usize = 64;
-/// Time for a start.
+/// Time limit for a server to start.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A cluster of a size, on one server.
+/// Fill one server with Services and Pods, or measure its startup time.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
     what: What,
+    /// The store to benchmark
     #[arg(long, value_enum, global = true, default_value = "fairlead")]
     on: Store,
-    /// host:port
+    /// gRPC address of the server, as HOST:PORT
     #[arg(long, global = true, default_value = "127.0.0.1:7400")]
     server: String,
 }
 
 #[derive(Subcommand)]
 enum What {
-    /// Create services, and pods that they select
+    /// Create Services and the Pods that they select
     Fill {
+        /// Number of Services to create
         #[arg(long)]
         services: usize,
+        /// Number of Pods to create
         #[arg(long)]
         pods: usize,
     },
-    /// Wait until a linearizable read of the last pod is answered; print the milliseconds
+    /// Wait until a linearizable read of the last Pod succeeds, and print the elapsed milliseconds
     Ready {
+        /// Number of Pods that `fill` created
         #[arg(long)]
         pods: usize,
     },
@@ -77,7 +81,7 @@ fn service(index: usize) -> Value {
     })
 }
 
-/// What a pod of a small web server is, some 1.5 kB.
+/// Builds a typical Pod of a small web server, about 1.5 kB.
 fn pod(index: usize, services: usize) -> Value {
     let (app, node) = (format!("app-{}", index % services.max(1)), format!("node-{}", index % 500));
     let ip = format!("10.{}.{}.{}", 128 + index / 62_500, index / 250 % 250, index % 250 + 1);
@@ -136,7 +140,7 @@ async fn fill(on: Store, server: &str, (services, pods): (usize, usize)) -> anyh
     Ok(())
 }
 
-/// etcd gets the bytes that Fairlead keeps, under a key as Kubernetes makes them.
+/// Creates `object`. etcd gets the same bytes that Fairlead stores, under a Kubernetes-style key.
 async fn write(on: Store, channel: Channel, object: &Value) -> anyhow::Result<()> {
     if on == Store::Fairlead {
         let input = Some(Input { form: Some(input::Form::ManifestJson(object.to_string())) });

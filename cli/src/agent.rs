@@ -1,4 +1,5 @@
-//! `fairlead agent`: flags, variables and file into an agent's configuration; `fairlead agent cleanup`, `hold` and `renew`.
+//! The `fairlead agent` command and its subcommands `cleanup`, `hold` and `renew`. Builds the agent's configuration
+//! from flags, environment variables and the TOML file.
 
 use crate::client::{Global, duration};
 use crate::server::host_name;
@@ -22,34 +23,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Where the last view is kept, if nobody says.
+/// Default for `--state-dir`.
 const STATE_DIR: &str = "/var/lib/fairlead/agent";
-/// What its unit reads.
+/// The configuration file that the packaged systemd unit uses.
 const SETTINGS: &str = "/etc/fairlead/agent.toml";
 
-/// Run this node's agent. Servers are given by the global --server; with --config FILE settings come from a TOML file.
+/// Run the node agent. Name the servers with --server. Settings can also come from a TOML file given with --config.
 #[derive(Args, Deserialize, Default)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct AgentArgs {
     #[command(subcommand)]
     #[serde(skip)]
     command: Option<AgentCommand>,
-    /// Name of this node [default: the host's name]
+    /// Name of this node [default: the hostname, in lower case]
     #[arg(long, env = "FAIRLEAD_NODE_NAME")]
     node_name: Option<String>,
-    /// Data plane: auto (nftables where it can be, else ipvs, else iptables), iptables, ipvs, nftables or dry-run [default: auto]
+    /// Data plane: auto, nftables, ipvs, iptables or dry-run. auto selects the first of nftables, ipvs and iptables
+    /// that the host supports; dry-run renders rules without installing them [default: auto]
     #[arg(long, env = "FAIRLEAD_MODE")]
     mode: Option<String>,
-    /// Where the last view is kept [default: /var/lib/fairlead/agent]
+    /// Directory for the node's certificate and the last state received from the servers [default:
+    /// /var/lib/fairlead/agent]
     #[arg(long, global = true, env = "FAIRLEAD_STATE_DIR")]
     state_dir: Option<PathBuf>,
-    /// Address of this node, or one of each family for dual-stack [default: the source address towards the first server]
+    /// Address of this node, or one per IP family for dual-stack [default: the source address towards the first server]
     #[arg(long, env = "FAIRLEAD_NODE_IP", value_name = "IP[,IP]")]
     node_ip: Option<String>,
-    /// Addresses of all pods, a range of each family; traffic to a ClusterIP from elsewhere is masqueraded
+    /// Address range of all pods in the cluster, one per IP family. Traffic to a ClusterIP from outside it is
+    /// masqueraded
     #[arg(long, env = "FAIRLEAD_CLUSTER_CIDR", value_name = "CIDR[,CIDR]")]
     cluster_cidr: Option<Cidrs>,
-    /// Addresses of this node's pods, a range of each family
+    /// Address range of this node's pods, one per IP family
     #[arg(long, env = "FAIRLEAD_POD_CIDR", value_name = "CIDR[,CIDR]")]
     pod_cidr: Option<Cidrs>,
     /// Masquerade all traffic to ClusterIPs
@@ -61,45 +65,51 @@ pub struct AgentArgs {
     /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
     host_network: Option<HostChanges>,
-    /// Seconds between lease renewals [default: 10]
+    /// Seconds between heartbeats, which renew the node's lease; at least 1 [default: 10]
     #[arg(long, env = "FAIRLEAD_RENEW_SECONDS")]
     renew_seconds: Option<u32>,
-    /// Seconds of silence after which this node counts as dead [default: 50]
+    /// Seconds without a heartbeat after which this node counts as failed; must be greater than --renew-seconds
+    /// [default: 50]
     #[arg(long, env = "FAIRLEAD_GRACE_SECONDS")]
     grace_seconds: Option<u32>,
-    /// Prefix of all chains; another one lives beside a kube-proxy [default: KUBE]
+    /// Prefix of the iptables chains: 1 to 7 capital letters or digits, starting with a letter. Change it to run
+    /// alongside kube-proxy [default: KUBE]
     #[arg(long, global = true, env = "FAIRLEAD_CHAIN_PREFIX")]
     chain_prefix: Option<String>,
-    /// Labels of this node: key=value,…
+    /// Labels of this node, as comma-separated KEY=VALUE pairs
     #[arg(long, env = "FAIRLEAD_NODE_LABELS")]
     node_labels: Option<String>,
-    /// Manifests of this host's workloads: pods, or the short form [default: /etc/fairlead/workloads.d]
+    /// Directory of workload manifests (Pods or the short form) to register for this host [default:
+    /// /etc/fairlead/workloads.d]
     #[arg(long, env = "FAIRLEAD_WORKLOADS_DIR")]
     workloads_dir: Option<PathBuf>,
-    /// Workloads in systemd units: auto, off, or the address of a D-Bus [default: auto]
+    /// Discover workloads in systemd units: auto, off or a D-Bus address [default: auto]
     #[arg(long, env = "FAIRLEAD_SYSTEMD")]
     systemd: Option<String>,
-    /// API sockets of podman and docker, for labelled containers: auto, off, or PATH,… [default: auto]
+    /// Discover labelled Podman and Docker containers: auto, off or comma-separated API socket paths. auto tries
+    /// /run/podman/podman.sock and /run/docker.sock [default: auto]
     #[arg(long, env = "FAIRLEAD_CONTAINER_SOCKET")]
     container_socket: Option<String>,
-    /// /metrics and /livez of the agent, in plaintext; none by default. The servers tell Prometheus where (/sd/prometheus)
+    /// Address (IP:PORT) for the agent's /metrics and /livez, over plain HTTP. The servers list it at /sd/prometheus
+    /// [default: disabled]
     #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_METRICS")]
     listen_metrics: Option<SocketAddr>,
-    /// Token to join with, if this node has no certificate yet (`fairlead token create`)
+    /// Join token from `fairlead token create`; needed only while this node has no certificate
     #[arg(long, env = "FAIRLEAD_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// File with the token
+    /// File that contains the join token. --token takes precedence, and a missing file counts as no token
     #[arg(long, env = "FAIRLEAD_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// Servers (in the file only; on the command line it is the global --server)
+    /// TOML equivalent of the global `--server` flag.
     #[arg(skip)]
     server: Vec<String>,
-    /// As the global --otlp-endpoint and --log-format (in the file only)
+    /// TOML equivalent of the global `--otlp-endpoint` flag.
     #[arg(skip)]
     otlp_endpoint: Option<String>,
+    /// TOML equivalent of the global `--log-format` flag.
     #[arg(skip)]
     log_format: Option<LogFormat>,
-    /// Speak plaintext (in the file only)
+    /// TOML equivalent of the global `--insecure` flag.
     #[arg(skip)]
     insecure: bool,
 }
@@ -108,42 +118,42 @@ pub struct AgentArgs {
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 enum HostChanges {
-    /// Change it where Service traffic needs that
+    /// Make the changes that Service traffic needs
     Auto,
-    /// Only report it in the node's conditions
+    /// Change nothing, and report problems in the node's conditions
     Off,
 }
 
 #[derive(Subcommand)]
 enum AgentCommand {
-    /// Remove every rule, set, virtual server, address and route of ours from this host, and nothing else; an agent that runs is
-    /// stopped before, by you
+    /// Remove the rules, sets, virtual servers, addresses and routes that the agent created on this host, and restore
+    /// the host settings that it changed. Stop the agent first
     Cleanup,
-    /// Hold up a unit's stop until no node sends its pods anything new, as its first ExecStop=, or its start until they get
-    /// their share, as its ExecStartPost=
+    /// Delay a systemd unit's stop until no node sends new connections to its pods (use as the first ExecStop=), or its
+    /// start until they receive traffic (use with --start as ExecStartPost=)
     Hold(HoldArgs),
-    /// Get a new certificate by the one that this node has, as after `fairlead cert rotate client`; an agent that runs shows it once
-    /// it is restarted
+    /// Renew this node's certificate now, for example after `fairlead cert rotate client`. Restart a running agent to
+    /// use the new certificate
     Renew,
 }
 
 /// Flags of `agent hold`.
 #[derive(Args)]
 struct HoldArgs {
-    /// The unit, as %n has it
+    /// Full name of the systemd unit; use %n in a unit file
     unit: String,
-    /// It starts: wait until its pods are ready, and every node knows
+    /// Wait for a starting unit's pods to be ready on all nodes, instead of waiting for a stopping unit's pods to drain
     #[arg(long)]
     start: bool,
-    /// How long to wait at most
+    /// Maximum time to wait, such as 20s or 1m
     #[arg(long, default_value = "20s", value_parser = duration::parse)]
     timeout: Duration,
-    /// How long requests that are under way get after that, before it stops
+    /// Extra time for requests in flight to finish before the unit stops
     #[arg(long, default_value = "1s", value_parser = duration::parse)]
     linger: Duration,
 }
 
-/// Asks the agent of this host. It ends well only if all nodes know.
+/// Runs `agent hold` through the local agent. Succeeds only once all live nodes have programmed the change.
 async fn hold_up(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
     let turn = if args.start { Turn::Start } else { Turn::Stop };
     println!("{}", hold::ask(state_dir, (turn, &args.unit), args.timeout).await?);
@@ -153,7 +163,7 @@ async fn hold_up(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs until a signal; stopping removes no rule.
+/// Runs a subcommand, or the agent until a signal stops it. Stopping removes no rule.
 pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
     let file: AgentArgs = match global.settings_file() {
         named if args.command.is_some() => settings::of_running(named, Path::new(SETTINGS))?,
@@ -174,7 +184,7 @@ pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
     }
     if matches!(args.command, Some(AgentCommand::Renew)) {
         let config = configure(global, args, file)?;
-        return fairlead_agent::certificate::renew(&config).await.context("no new certificate");
+        return fairlead_agent::certificate::renew(&config).await.context("failed to renew the node certificate");
     }
     if let Some(AgentCommand::Hold(unit)) = &args.command {
         return hold_up(&args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()), unit).await;
@@ -211,25 +221,26 @@ pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
     ended
 }
 
-/// Opens the port of the metrics, if there is to be one.
+/// Binds the metrics port, if one is configured.
 async fn listen(address: Option<SocketAddr>) -> anyhow::Result<Option<Port>> {
     let Some(address) = address else { return Ok(None) };
     let listener = Port::open(address).await.with_context(|| {
-        format!("can't listen on {address} for metrics: is the port in use? choose another with --listen-metrics")
+        format!("failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
+             --listen-metrics")
     })?;
     Ok(Some(listener))
 }
 
 fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Result<Config> {
     let servers = if global.server.is_empty() { file.server } else { global.server.clone() };
-    anyhow::ensure!(!servers.is_empty(), "an agent needs its servers: --server host:7400,host:7400,…");
+    anyhow::ensure!(!servers.is_empty(), "no servers configured; set --server HOST:7400[,HOST:7400...]");
     let defaults = Config::default();
     let mode = args.mode.or(file.mode).unwrap_or_else(|| "auto".into());
     let renew_seconds = args.renew_seconds.or(file.renew_seconds).unwrap_or(defaults.renew_seconds);
     let grace_seconds = args.grace_seconds.or(file.grace_seconds).unwrap_or(defaults.grace_seconds);
     anyhow::ensure!(
         renew_seconds > 0 && grace_seconds > renew_seconds,
-        "--grace-seconds must be more than --renew-seconds, and that more than 0"
+        "--renew-seconds must be at least 1, and --grace-seconds must be greater than --renew-seconds"
     );
     let node_ips = args.node_ip.or(file.node_ip).as_deref().map(settings::node_ips).transpose()?;
     Ok(Config {

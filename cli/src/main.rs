@@ -1,4 +1,4 @@
-//! `fairlead`, the one binary: `server`, `agent`, `dev`, and the client's verbs.
+//! The `fairlead` binary: the `server`, `agent` and `dev` daemons, and the client commands.
 
 mod agent;
 mod client;
@@ -41,11 +41,11 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a server: state, consensus, API and DNS
+    /// Run a server, which stores the cluster state and serves the APIs and DNS
     Server(Box<server::ServerArgs>),
-    /// Run this node's agent: rules, probes, lease
+    /// Run the node agent, which programs Service rules, probes pods and sends heartbeats
     Agent(Box<agent::AgentArgs>),
-    /// Run everything in one process, for trying things out
+    /// Run a server, an agent and an echo pod in one process, for local experiments
     Dev(Box<dev::DevArgs>),
     #[command(hide = true)]
     Man(man::ManArgs),
@@ -60,7 +60,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(said) => {
             let _ = said.print();
-            // Help and version are answers; anything else is kubectl's 1 and not clap's 2, but where 1 means a difference.
+            // Help and version exit with 0. Usage errors exit with 1 like kubectl, not with clap's 2, except for
+            // `diff`, where 1 means that differences were found.
             let differs = std::env::args().any(|word| word == "diff");
             return ExitCode::from(if !said.use_stderr() { 0 } else { 1 + u8::from(differs) });
         }
@@ -68,12 +69,12 @@ fn main() -> ExitCode {
     let runtime = match runtime(&cli.command) {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("error: can't start: {error}");
+            eprintln!("error: failed to start the async runtime: {error}");
             return ExitCode::FAILURE;
         }
     };
     let code = runtime.block_on(dispatch(name, cli));
-    // Blocking tasks (a probe's connect, say) must not hold the exit up.
+    // Blocking tasks, such as a probe's connect, must not delay the exit.
     runtime.shutdown_timeout(std::time::Duration::from_secs(2));
     code
 }
@@ -87,7 +88,7 @@ fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
 fn runtime(command: &Command) -> std::io::Result<Runtime> {
     match command {
         Command::Client(_) | Command::Man(_) => Builder::new_current_thread().enable_all().build(),
-        // However many cores a node has: what takes long has threads of its own.
+        // Two workers suffice on any node, because slow work runs on dedicated threads.
         Command::Agent(_) => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
         Command::Server(_) | Command::Dev(_) => Builder::new_multi_thread().enable_all().build(),
     }
@@ -114,12 +115,14 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
     }
 }
 
-/// A second signal ends the process, but not one that comes together with the first: `timeout` and terminals tell a process and its
-/// group.
+/// Signals within this time of the first count as the same signal, because `timeout` and terminals signal both a
+/// process and its group.
 const TOGETHER: Duration = Duration::from_secs(1);
 
-/// Cancelled by SIGINT or SIGTERM; a second signal ends the process at once. SIGHUP ends what runs in a terminal, with that; it
-/// does nothing to a daemon, which has nothing to read again: certificates and the audit log are looked after as they change.
+/// Returns a token that is cancelled by SIGINT or SIGTERM. A second signal kills the process immediately.
+///
+/// SIGHUP has the same effect if standard error is a terminal. A daemon ignores it, since there is nothing to reload:
+/// changes to certificates and the audit log are picked up automatically.
 fn signals() -> anyhow::Result<CancellationToken> {
     use tokio::signal::unix::{SignalKind, signal};
     let cancel = CancellationToken::new();
@@ -136,7 +139,7 @@ fn signals() -> anyhow::Result<CancellationToken> {
                 _ = hangup.recv(), if in_terminal => {}
             }
             if first.get_or_insert_with(Instant::now).elapsed() > TOGETHER {
-                // As kill -9: an orderly exit would pull RocksDB's globals from under its threads.
+                // Use SIGKILL: a normal exit would destroy RocksDB's globals while its threads still use them.
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), nix::sys::signal::Signal::SIGKILL);
             }
             token.cancel();

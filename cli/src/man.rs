@@ -1,19 +1,19 @@
-//! `fairlead man DIR`: manual pages of every command, for packages. Not for daily use, so `--help` doesn't list it.
+//! `fairlead man DIR` generates the manual pages for packaging. It is hidden from `--help`.
 
 use anyhow::Context as _;
 use clap::{Args, CommandFactory as _};
 use std::path::PathBuf;
 
-/// Write manual pages (man1)
+/// Generate the manual pages (section 1)
 #[derive(Args, Debug)]
 pub struct ManArgs {
-    /// Folder to write them to; it is made
+    /// Output directory; created if it does not exist
     dir: PathBuf,
 }
 
-/// Writes a page a command: fairlead.1, fairlead-server.1, …
+/// Writes one page per command, such as `fairlead.1` and `fairlead-server.1`.
 pub fn main(args: &ManArgs) -> anyhow::Result<()> {
     let shown = args.dir.display();
-    std::fs::create_dir_all(&args.dir).with_context(|| format!("can't make {shown}"))?;
-    clap_mangen::generate_to(crate::Cli::command(), &args.dir).with_context(|| format!("can't write to {shown}"))
+    std::fs::create_dir_all(&args.dir).with_context(|| format!("failed to create directory {shown}"))?;
+    clap_mangen::generate_to(crate::Cli::command(), &args.dir).with_context(|| format!("failed to write manual pages to {shown}"))
 }

@@ -1,4 +1,5 @@
-//! `fairlead server`: flags, variables and file into a server's configuration.
+//! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
+//! file.
 
 use crate::client::Global;
 use crate::telemetry::{LogFormat, Settings};
@@ -19,112 +20,121 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
-/// Life of a certificate, if nobody says.
+/// Default for `--certificate-life`.
 const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 86_400);
-/// Between two backups, and how many are kept, if nobody says.
+/// Default for `--backup-every`.
 const BACKUP_EVERY: Duration = Duration::from_secs(3_600);
+/// Default for `--backup-keep`.
 const BACKUP_KEEP: usize = 24;
-/// The settings file that the packaged systemd unit names.
+/// The configuration file that the packaged systemd unit uses.
 const USUAL_SETTINGS: &str = "/etc/fairlead/server.toml";
 
-/// Run a server. With --config FILE the same settings come from a TOML file (names as the flags').
+/// Run a server. Settings can also come from a TOML file given with --config, whose keys are the flag names.
 #[derive(Args, Deserialize, Default)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct ServerArgs {
-    /// Name of this member, unique in the cluster [default: the host's name]
+    /// Name of this member, unique in the cluster [default: the hostname, in lower case]
     #[arg(long, env = "FAIRLEAD_NAME")]
     name: Option<String>,
-    /// Where everything is stored [default: /var/lib/fairlead/server]
+    /// Directory for the database and certificates [default: /var/lib/fairlead/server]
     #[arg(long, env = "FAIRLEAD_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// gRPC for clients and agents [default: 0.0.0.0:7400]
+    /// Listen address of the gRPC API, for clients and agents [default: 0.0.0.0:7400]
     #[arg(long, env = "FAIRLEAD_LISTEN_GRPC")]
     listen_grpc: Option<SocketAddr>,
-    /// Other servers [default: 0.0.0.0:7401]
+    /// Listen address for traffic between servers [default: 0.0.0.0:7401]
     #[arg(long, env = "FAIRLEAD_LISTEN_PEER")]
     listen_peer: Option<SocketAddr>,
-    /// HTTPS: Kubernetes' API, /livez and /readyz [default: 0.0.0.0:7443]
+    /// Listen address of the Kubernetes API, /livez and /readyz [default: 0.0.0.0:7443]
     #[arg(long, env = "FAIRLEAD_LISTEN_HTTPS")]
     listen_https: Option<SocketAddr>,
-    /// DNS, UDP and TCP [default: 0.0.0.0:53]
+    /// Listen address for DNS, over UDP and TCP [default: 0.0.0.0:53]
     #[arg(long, env = "FAIRLEAD_LISTEN_DNS")]
     listen_dns: Option<SocketAddr>,
-    /// /metrics, /livez and /readyz [default: 0.0.0.0:7490]
+    /// Listen address for /metrics, /sd/prometheus, /livez and /readyz [default: 0.0.0.0:7490]
     #[arg(long, env = "FAIRLEAD_LISTEN_METRICS")]
     listen_metrics: Option<SocketAddr>,
-    /// gRPC address told to the other members [default: from --listen-grpc]
+    /// gRPC address (HOST:PORT) that this server advertises to the cluster [default: derived from --listen-grpc]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_GRPC")]
     advertise_grpc: Option<String>,
-    /// Where pods reach Kubernetes' API of this server: an endpoint of the service `kubernetes` [default: from --listen-https]
+    /// Address at which pods reach this server's Kubernetes API, published as an endpoint of the `kubernetes` Service
+    /// [default: derived from --listen-https]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_HTTPS", value_name = "IP:PORT")]
     advertise_https: Option<SocketAddr>,
-    /// Address told to the other members, of a server that joins or that others will [default: from --listen-peer]
+    /// Address at which other servers reach this one. Set it when joining, or if others will join later, unless
+    /// --listen-peer is a specific address. Ignored with --initial-cluster [default: derived from --listen-peer]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_PEER", value_name = "HOST:PORT")]
     advertise_peer: Option<String>,
-    /// All members: n1=host:peerport,… [default: this member alone]
+    /// Founding members with their peer addresses, as comma-separated NAME=HOST:PORT pairs. Must include this member
+    /// and be the same on all of them [default: this member alone]
     #[arg(long, env = "FAIRLEAD_INITIAL_CLUSTER")]
     initial_cluster: Option<String>,
-    /// Range of ClusterIPs of a new cluster, or one of each family for dual-stack, the default first: 10.96.0.0/12,fd00:96::/112 [default: 10.96.0.0/12]
+    /// Range of ClusterIPs, with at most 20 host bits; fixed when the cluster is created. For dual-stack, give one per
+    /// IP family, the default family first: 10.96.0.0/12,fd00:96::/112 [default: 10.96.0.0/12]
     #[arg(long, env = "FAIRLEAD_SERVICE_CIDR", value_name = "CIDR[,CIDR]")]
     service_cidr: Option<Cidrs>,
-    /// NodePorts, inclusive [default: 30000-32767]
+    /// Range of NodePorts, as FIRST-LAST inclusive; fixed when the cluster is created [default: 30000-32767]
     #[arg(long, env = "FAIRLEAD_NODE_PORT_RANGE")]
     node_port_range: Option<String>,
-    /// Ranges that Services' externalIPs may be of: 198.51.100.0/24,… [default: none, so they are refused]
+    /// Comma-separated ranges allowed in a Service's spec.externalIPs, such as 198.51.100.0/24. Use the same value on
+    /// all servers [default: none, so external IPs are rejected]
     #[arg(long, env = "FAIRLEAD_EXTERNAL_IP_CIDRS", value_delimiter = ',')]
     external_ip_cidrs: Option<Vec<IpNet>>,
-    /// Zone that DNS answers for [default: cluster.local]
+    /// DNS zone of the cluster. Use the same value on all servers [default: cluster.local]
     #[arg(long, env = "FAIRLEAD_CLUSTER_DOMAIN")]
     cluster_domain: Option<String>,
-    /// What DNS does without a quorum: serve-stale or strict [default: serve-stale]
+    /// DNS behaviour without a quorum: serve-stale answers from this server's local state, strict fails the query
+    /// [default: serve-stale]
     #[arg(long, env = "FAIRLEAD_DNS_STALE")]
     dns_stale: Option<String>,
-    /// A server of the cluster to join, HOST:PORT of its --listen-grpc
+    /// Join an existing cluster through the server at this gRPC address
     #[arg(long, env = "FAIRLEAD_JOIN", value_name = "HOST:PORT")]
     join: Option<String>,
-    /// Token to join with (`fairlead token create --role server`)
+    /// Join token from `fairlead token create --role server`; needed only until this server has joined
     #[arg(long, env = "FAIRLEAD_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// File with the token
+    /// File that contains the join token. --token takes precedence, and a missing file counts as no token
     #[arg(long, env = "FAIRLEAD_TOKEN_FILE")]
     token_file: Option<PathBuf>,
-    /// Names and addresses of this server for its certificate, beside the ones that it listens on
+    /// Comma-separated extra DNS names and IP addresses for the server certificate, such as those of a load balancer
     #[arg(long, env = "FAIRLEAD_TLS_NAMES", value_delimiter = ',')]
     tls_names: Option<Vec<String>>,
-    /// Life of the certificates that it signs for members and nodes [default: 720h]
+    /// Lifetime of the certificates that this server signs for members and nodes, such as 24h [default: 720h]
     #[arg(long, env = "FAIRLEAD_CERTIFICATE_LIFE")]
     certificate_life: Option<String>,
-    /// Who changed what [default: audit.log in the data directory]
+    /// Path of the audit log, which records who changed what [default: audit.log in the data directory]
     #[arg(long, env = "FAIRLEAD_AUDIT_LOG")]
     audit_log: Option<PathBuf>,
-    /// MiB of objects beyond which only deleting is possible; the same on every server; 0 = any number [default: 1024]
+    /// Quota for the total size of all objects, in MiB. Above it, only deletions are accepted. Use the same value on
+    /// all servers; 0 disables the quota [default: 1024]
     #[arg(long, env = "FAIRLEAD_QUOTA_MIB")]
     quota_mib: Option<u64>,
-    /// MiB that the data directory's disk must have left: where the majority would go with those that have less, only deleting is
-    /// possible; 0 = none
-    /// [default: 256]
+    /// Free space required on the data directory's disk, in MiB. Unless a majority of voters have this much, only
+    /// deletions are accepted; 0 disables the check [default: 256]
     #[arg(long, env = "FAIRLEAD_MIN_FREE_MIB")]
     min_free_mib: Option<u64>,
-    /// Folder of backups by the clock, for `fairlead snapshot restore`; they hold the authorities' keys [default: none]
+    /// Directory for scheduled backups, which `fairlead snapshot restore` can restore. Backups contain the CA keys
+    /// [default: no backups]
     #[arg(long, env = "FAIRLEAD_BACKUP_DIR")]
     backup_dir: Option<PathBuf>,
-    /// Between two of them [default: 1h]
+    /// Interval between backups, such as 30m; requires --backup-dir [default: 1h]
     #[arg(long, env = "FAIRLEAD_BACKUP_EVERY")]
     backup_every: Option<String>,
-    /// How many are kept [default: 24]
+    /// Number of backups to keep, at least 1; requires --backup-dir [default: 24]
     #[arg(long, env = "FAIRLEAD_BACKUP_KEEP")]
     backup_keep: Option<usize>,
-    /// As the global --otlp-endpoint and --log-format (in the file only)
+    /// TOML equivalent of the global `--otlp-endpoint` flag.
     #[arg(skip)]
     otlp_endpoint: Option<String>,
+    /// TOML equivalent of the global `--log-format` flag.
     #[arg(skip)]
     log_format: Option<LogFormat>,
-    /// Speak plaintext (in the file only; on the command line it is the global --insecure)
+    /// TOML equivalent of the global `--insecure` flag.
     #[arg(skip)]
     insecure: bool,
 }
 
-/// Runs until a signal.
+/// Runs the server until a signal stops it.
 pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
     let file: ServerArgs = match global.settings_file() {
         Some(path) => settings::read(path)?,
@@ -153,7 +163,7 @@ pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
     });
     let turns = move || {
         let running = running.clone();
-        // A member that waits for others is well.
+        // A member that is still waiting for the others counts as healthy.
         async move {
             match running.get() {
                 Some(consensus) => consensus.is_turning().await,
@@ -168,7 +178,7 @@ pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
     ended
 }
 
-/// One line for people.
+/// Returns the human-readable, one-line status for systemd.
 fn standing(consensus: &Consensus) -> String {
     if let Some(why) = consensus.failure() {
         return why;
@@ -176,12 +186,12 @@ fn standing(consensus: &Consensus) -> String {
     let raft = consensus.status();
     let name = |id| consensus.members().into_iter().find(|member| member.id == id).map(|member| member.name);
     let role = match raft.leader {
-        _ if consensus.is_returning() => "getting its data back from the others".to_owned(),
+        _ if consensus.is_returning() => "recovering data from the other members".to_owned(),
         Some(id) if id == raft.id => format!("leads, of {} voters", raft.voters.len()),
         Some(id) => format!("follows {}", name(id).unwrap_or_else(|| id.to_string())),
-        None => format!("no leader: waits for a majority of {} voters", raft.voters.len()),
+        None => format!("no leader: waiting for a majority of {} voters", raft.voters.len()),
     };
-    let voter = if raft.voters.contains(&raft.id) { "" } else { ", doesn't vote" };
+    let voter = if raft.voters.contains(&raft.id) { "" } else { ", non-voting" };
     format!("{role}{voter}; term {}, applied {}", raft.term, raft.applied_index)
 }
 
@@ -199,7 +209,8 @@ fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_serv
                 Some(address) => address,
                 None if !listen_peer.ip().is_unspecified() => listen_peer.to_string(),
                 None if joins => {
-                    anyhow::bail!("say where the other members reach this one: --advertise-peer HOST:PORT")
+                    anyhow::bail!("--join needs an address at which the other members can reach this server; set \
+                         --advertise-peer HOST:PORT")
                 }
                 None => format!("127.0.0.1:{}", listen_peer.port()),
             };
@@ -210,7 +221,7 @@ fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_serv
     let dns_stale = match stale.as_deref() {
         None | Some("serve-stale") => StalePolicy::ServeStale,
         Some("strict") => StalePolicy::Strict,
-        Some(other) => anyhow::bail!("--dns-stale is {other:?}, not serve-stale or strict"),
+        Some(other) => anyhow::bail!("invalid --dns-stale {other:?}: must be serve-stale or strict"),
     };
     let range = args.node_port_range.or(file.node_port_range);
     Ok(fairlead_server::Config {
@@ -254,12 +265,12 @@ fn backups(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Option<Schedu
     let keep = args.backup_keep.or(file.backup_keep);
     let Some(folder) = folder else {
         let lost = every.is_some() || keep.is_some();
-        anyhow::ensure!(!lost, "--backup-every and --backup-keep say nothing without --backup-dir");
+        anyhow::ensure!(!lost, "--backup-every and --backup-keep require --backup-dir");
         return Ok(None);
     };
     let every = every.map_or(Ok(BACKUP_EVERY), |text| settings::duration(text).context("--backup-every"))?;
     let keep = keep.unwrap_or(BACKUP_KEEP);
-    anyhow::ensure!(keep > 0, "--backup-keep 0 would keep none");
+    anyhow::ensure!(keep > 0, "--backup-keep must be at least 1");
     Ok(Some(Schedule { folder, every, keep }))
 }
 
@@ -280,7 +291,8 @@ fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_s
     })
 }
 
-/// Returns the Service range that a server on this host is configured with, by its variable or its usual settings file.
+/// Returns the Service range configured for a server on this host, from `FAIRLEAD_SERVICE_CIDR` or the default
+/// configuration file.
 pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
     if let Ok(text) = std::env::var("FAIRLEAD_SERVICE_CIDR") {
         return text.parse().map(Some).context("FAIRLEAD_SERVICE_CIDR");
@@ -289,7 +301,7 @@ pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
     Ok(file.service_cidr)
 }
 
-/// The ranges of ClusterIPs; host bits are an error rather than a surprise.
+/// Validates the ClusterIP ranges, or returns the default. Host bits are rejected instead of being silently cleared.
 pub fn service_cidr(given: Option<Cidrs>) -> anyhow::Result<Cidrs> {
     let Some(cidrs) = given else { return Ok("10.96.0.0/12".parse()?) };
     for cidr in cidrs.iter() {
@@ -308,10 +320,10 @@ fn any(port: u16) -> SocketAddr {
     SocketAddr::from(([0, 0, 0, 0], port))
 }
 
-/// The host's name, as members and nodes are called by default.
+/// Returns the hostname in lower case, which is the default name of members and nodes.
 pub fn host_name() -> anyhow::Result<String> {
-    let name = nix::unistd::gethostname().context("can't read the host's name: give one")?;
+    let name = nix::unistd::gethostname().context("failed to read the hostname; set --name (server) or --node-name (agent)")?;
     name.into_string()
         .map(|name| name.to_lowercase())
-        .map_err(|name| anyhow::anyhow!("the host's name {name:?} is not text: give one"))
+        .map_err(|name| anyhow::anyhow!("the hostname {name:?} is not valid UTF-8; set --name (server) or --node-name (agent)"))
 }

@@ -1,5 +1,7 @@
-//! Settings of a long-running command: a flag overrides its FAIRLEAD_… variable, which overrides the file (`--config`,
-//! TOML, the flags' names), which overrides the default.
+//! Loads and parses the settings of the daemons.
+//!
+//! Precedence, from highest to lowest: the flag, its `FAIRLEAD_*` environment variable, the TOML file named by
+//! `--config` (whose keys are the flag names), and the default.
 
 use anyhow::Context as _;
 use fairlead_proto::token::JoinToken;
@@ -9,29 +11,31 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-/// Reads a settings file; an unknown or mistyped setting is an error that names it.
+/// Reads a TOML configuration file.
 ///
 /// # Errors
-/// The file can't be read or understood.
+/// Fails if the file cannot be read or parsed. The error names any key that is unknown or has the wrong type.
 pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
     let text =
-        std::fs::read_to_string(path).with_context(|| format!("can't read the configuration {}", path.display()))?;
+        std::fs::read_to_string(path).with_context(|| format!("failed to read the configuration file {}", path.display()))?;
     toml::from_str(&text).with_context(|| {
-        let hint = if is_by_variable(path) { " (FAIRLEAD_CONFIG names it; --config FILE overrides that)" } else { "" };
-        format!("the configuration {} is not valid{hint}", path.display())
+        let hint = if is_by_variable(path) { " (set by FAIRLEAD_CONFIG; override it with --config FILE)" } else { "" };
+        format!("the configuration file {} is not valid{hint}", path.display())
     })
 }
 
-/// FAIRLEAD_CONFIG names the file. On an administrator's host that is often a client's.
+/// Returns whether `FAIRLEAD_CONFIG` names `path`. On an administrator's host, that is often a client configuration.
 fn is_by_variable(path: &Path) -> bool {
     std::env::var_os("FAIRLEAD_CONFIG").is_some_and(|name| name == path.as_os_str())
 }
 
-/// Reads the settings of what runs on this host, for a command that is about it: the file that was named for it, else `usual`, which
-/// its unit names, if that is there.
+/// Reads the settings of the daemon on this host, for a command that operates on it.
+///
+/// Uses `explicit_path` if given, otherwise `default_path` if that exists, otherwise the defaults. An unusable file
+/// named by `FAIRLEAD_CONFIG` is skipped.
 ///
 /// # Errors
-/// As [`read`].
+/// See [`read`].
 pub fn of_running<T: DeserializeOwned + Default>(named: Option<&Path>, usual: &Path) -> anyhow::Result<T> {
     match named {
         Some(path) if !is_by_variable(path) => read(path),
@@ -41,10 +45,10 @@ pub fn of_running<T: DeserializeOwned + Default>(named: Option<&Path>, usual: &P
     }
 }
 
-/// "n1=host:7401,n2=…" as names and addresses.
+/// Parses `n1=host:7401,n2=...` into member names and peer addresses.
 ///
 /// # Errors
-/// What is wrong with it, and with which part.
+/// Fails if the list is empty, or an entry is malformed or duplicated. The error names the entry.
 pub fn initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut members: Vec<(String, String)> = Vec::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -53,62 +57,63 @@ pub fn initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
         let port =
             address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port)?.parse::<u16>().ok());
         anyhow::ensure!(!name.is_empty() && port.is_some(), "--initial-cluster: {part:?} is not name=host:port");
-        anyhow::ensure!(!members.iter().any(|(other, _)| other == name), "--initial-cluster names {name:?} twice");
-        anyhow::ensure!(!members.iter().any(|(_, other)| other == address), "--initial-cluster gives {address} twice");
+        anyhow::ensure!(!members.iter().any(|(other, _)| other == name), "--initial-cluster lists the name {name:?} twice");
+        anyhow::ensure!(!members.iter().any(|(_, other)| other == address), "--initial-cluster lists the address {address} twice");
         members.push((name.to_owned(), address.to_owned()));
     }
     anyhow::ensure!(!members.is_empty(), "--initial-cluster is empty");
     Ok(members)
 }
 
-/// A join token, itself or in a file. The file may be gone: it is needed once, and better not kept.
+/// Loads a join token from `text`, or else from `file`. A missing file counts as no token, because the token is needed
+/// only once and is best deleted afterwards.
 ///
 /// # Errors
-/// The file can't be read, or it is no token. A token is never repeated.
+/// Fails if the file cannot be read or the token is malformed. The error never contains the token.
 pub fn token((text, file): (Option<&str>, Option<&Path>)) -> anyhow::Result<Option<JoinToken>> {
     let text = match (text, file) {
         (Some(text), _) => text.to_owned(),
         (None, Some(file)) => match std::fs::read_to_string(file) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                tracing::info!(file = %file.display(), "no token there: none is needed by who has joined");
+                tracing::info!(file = %file.display(), "token file not found; it is needed only to join the cluster");
                 return Ok(None);
             }
-            read => read.with_context(|| format!("can't read {}", file.display()))?,
+            read => read.with_context(|| format!("failed to read the token file {}", file.display()))?,
         },
         (None, None) => return Ok(None),
     };
     Ok(Some(text.parse::<JoinToken>()?))
 }
 
-/// "90s", "720h".
+/// Parses a duration such as `90s` or `720h`.
 ///
 /// # Errors
-/// It is no duration of a second or more.
+/// Fails if `text` is malformed or shorter than one second.
 pub fn duration(text: &str) -> anyhow::Result<Duration> {
     let length = crate::client::parse_duration(text).map_err(|why| anyhow::anyhow!("{why}"))?;
-    anyhow::ensure!(length >= Duration::from_secs(1), "{text:?} is less than a second");
+    anyhow::ensure!(length >= Duration::from_secs(1), "{text:?} is too short: the minimum is 1s");
     Ok(length)
 }
 
-/// "30000-32767" as first and last port.
+/// Parses a range such as `30000-32767` into its first and last port.
 ///
 /// # Errors
-/// Not such a range.
+/// Fails if the range is malformed, empty or starts at 0.
 pub fn node_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
     let range =
         text.split_once('-').and_then(|(first, last)| Some((first.trim().parse().ok()?, last.trim().parse().ok()?)));
     let (first, last) =
         range.with_context(|| format!("--node-port-range: {text:?} is not FIRST-LAST, such as 30000-32767"))?;
-    anyhow::ensure!(first > 0 && first <= last, "--node-port-range: {text:?} is empty");
+    anyhow::ensure!(first > 0 && first <= last, "--node-port-range: in {text:?}, the first port must be at least 1 and not above the last");
     Ok((first, last))
 }
 
-/// "10.0.0.11" or "10.0.0.11,fd00::11" as addresses of a node.
+/// Parses a node's addresses, such as `10.0.0.11` or `10.0.0.11,fd00::11`.
 ///
 /// # Errors
-/// Neither one address nor two of different families.
+/// Fails unless `text` is one address, or two of different IP families.
 pub fn node_ips(text: &str) -> anyhow::Result<(IpAddr, Option<IpAddr>)> {
-    let wrong = || format!("--node-ip: {text:?} is neither an IP address nor two of different families");
+    let wrong = || format!("--node-ip: {text:?} must be one IP address, or two of different families");
     let (first, other) = text.split_once(',').map_or((text, None), |(first, other)| (first, Some(other)));
     let first: IpAddr = first.parse().with_context(wrong)?;
     let other: Option<IpAddr> = other.map(str::parse).transpose().with_context(wrong)?;
@@ -121,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn initial_cluster_says_which_part_is_wrong() {
+    fn initial_cluster_errors_name_the_problem() {
         assert_eq!(initial_cluster("n1=a:1, n2=b:2").unwrap().len(), 2);
         for (text, says) in [
             ("", "empty"),
@@ -137,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_about_what_runs_here_reads_its_units_file() {
+    fn daemon_settings_fall_back_to_default_path() {
         let dir = tempfile::tempdir().unwrap();
         let (named, usual) = (dir.path().join("named"), dir.path().join("usual"));
         let of = |named: Option<&Path>| of_running::<toml::Table>(named, &usual).map(|table| table.len());
@@ -146,21 +151,21 @@ mod tests {
         std::fs::write(&named, "a = 1").unwrap();
         assert_eq!((of(None).unwrap(), of(Some(&named)).unwrap()), (2, 1));
         std::fs::write(&named, "clusters:\n- {}").unwrap();
-        assert!(of(Some(&named)).is_err(), "what was said isn't passed over");
+        assert!(of(Some(&named)).is_err(), "an invalid explicit file must be an error");
     }
 
     #[test]
-    fn a_tokens_file_may_be_gone_but_not_wrong() {
+    fn token_file_may_be_missing_but_not_invalid() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
         assert!(token((None, Some(&file))).unwrap().is_none());
         std::fs::write(&file, "no token").unwrap();
         assert!(token((None, Some(&file))).is_err());
-        assert!(token((None, Some(dir.path()))).unwrap_err().to_string().contains("can't read"));
+        assert!(token((None, Some(dir.path()))).unwrap_err().to_string().contains("failed to read"));
     }
 
     #[test]
-    fn a_node_has_an_address_of_each_family_at_most() {
+    fn node_ips_allow_one_address_per_family() {
         let [four, six] = ["10.0.0.11", "fd00::11"].map(|text| text.parse::<IpAddr>().unwrap());
         assert_eq!(node_ips("10.0.0.11").unwrap(), (four, None));
         assert_eq!(node_ips("fd00::11,10.0.0.11").unwrap(), (six, Some(four)));
@@ -170,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn node_port_range_is_first_to_last() {
+    fn parses_and_validates_node_port_range() {
         assert_eq!(node_port_range("30000-32767").unwrap(), (30_000, 32_767));
         for text in ["", "30000", "0-5", "9-3", "a-b", "1-70000"] {
             assert!(node_port_range(text).is_err(), "{text:?}");

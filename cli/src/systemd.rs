@@ -1,5 +1,5 @@
-//! What systemd is told: READY when listeners and storage are open, STOPPING, WATCHDOG as long as the real loop turns, and
-//! STATUS, a line for people (sd_notify(3)). Without systemd nothing is sent.
+//! Sends notifications to systemd (see sd_notify(3)): `READY` once listeners and storage are open, `WATCHDOG` while the
+//! main loop is alive, a human-readable `STATUS`, and `STOPPING`. Nothing is sent without systemd.
 
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks at how the process is, for STATUS.
+/// Interval between refreshes of `STATUS`.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Tells systemd of a process: READY when `opened` is told, then WATCHDOG while `turns` answers yes, STOPPING at the end; and
-/// all the while STATUS, where `line` says something else than before.
+/// Notifies systemd until `cancel` is cancelled, then sends `STOPPING`.
+///
+/// Sends `READY` when `opened` is notified. After that, sends `WATCHDOG` while `is_alive` returns `true`, and `STATUS`
+/// whenever the result of `status_line` changes.
 pub async fn tell<F: Future<Output = bool>>(
     opened: Arc<Notify>,
     (turns, line): (impl Fn() -> F, impl Fn() -> String),
@@ -42,7 +44,7 @@ pub async fn tell<F: Future<Output = bool>>(
                 fed = Instant::now();
                 message.push("WATCHDOG=1".to_owned());
             } else {
-                tracing::error!("the process's own loop doesn't answer: systemd is not told that all is well");
+                tracing::error!("main loop unresponsive; skipping systemd watchdog ping");
             }
         }
         let now = if ready { line() } else { said.clone() };
@@ -56,24 +58,24 @@ pub async fn tell<F: Future<Output = bool>>(
     }
 }
 
-/// A third of the time within which systemd wants to hear something; `None` = it doesn't.
+/// Returns a third of systemd's watchdog timeout, or `None` if the watchdog is not enabled for this process.
 fn watchdog() -> Option<Duration> {
     let within: u64 = std::env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
     let own = std::env::var("WATCHDOG_PID").ok().is_none_or(|pid| pid == std::process::id().to_string());
     (own && within > 0).then(|| Duration::from_micros((within / 3).max(1)))
 }
 
-/// Whose turn it is waits, if systemd doesn't read; the runtime doesn't.
+/// Sends a notification from a blocking thread, so that a stalled systemd blocks only the caller and not the runtime.
 async fn send(state: String) {
     let sent = tokio::task::spawn_blocking(move || try_send(&state)).await;
     if let Err(error) = sent.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
-        tracing::warn!(%error, "systemd can't be told");
+        tracing::warn!(%error, "failed to notify systemd");
     }
 }
 
 fn try_send(state: &str) -> std::io::Result<()> {
     let path = std::env::var_os("NOTIFY_SOCKET").unwrap_or_default();
-    // A name that begins with @ is in the abstract name space.
+    // A leading @ denotes an abstract socket.
     let address = match path.as_bytes() {
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name),
         _ => SocketAddr::from_pathname(&path),

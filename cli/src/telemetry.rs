@@ -1,6 +1,7 @@
-//! Logs to standard error; traces by OTLP if a collector is named; metrics for `/metrics`.
+//! Sets up logging to standard error, OTLP trace export if a collector is configured, and the recorder for `/metrics`.
 //!
-//! Variables that OpenTelemetry specifies keep their meaning. A collector that is gone costs spans and nothing else.
+//! The standard OpenTelemetry environment variables keep their meaning. An unreachable collector only causes spans to
+//! be dropped.
 
 use crate::client::Global;
 use anyhow::Context as _;
@@ -25,62 +26,63 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 
-/// Seconds; finer than kube-proxy's at the low end, where Fairlead lives.
+/// Histogram buckets in seconds. They are finer than kube-proxy's at the low end, where Fairlead's latencies are.
 const BUCKETS: &[f64] =
     &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 
-/// Between two times that samples are counted into their buckets.
+/// Interval at which buffered histogram samples are aggregated into buckets.
 const COUNT_EVERY: Duration = Duration::from_secs(2);
 
-/// What long-running processes log. openraft says of every step what the server says of its result, h2 of every client that it cuts
-/// off, and OpenTelemetry of every batch that [`Collector`] says once.
+/// Default log filter of the daemons. It silences openraft's individual steps (the server logs their results), h2's
+/// message for each disconnected client, and OpenTelemetry's error for each batch ([`Collector`] logs it once).
 pub const USUAL: &str = "info,openraft=error,h2=error,opentelemetry=off";
 
-/// Time that the last spans have to reach the collector at a process's end; people wait for a client's.
+/// Time limit for exporting the remaining spans when a daemon exits.
 const FLUSH: Duration = Duration::from_secs(2);
+/// The same limit for client commands. It is shorter because a user is waiting.
 const FLUSH_OF_CLIENT: Duration = Duration::from_millis(500);
 
-/// `--log-format`.
+/// The values of `--log-format`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LogFormat {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
-/// What a long-running process says of itself.
+/// Logging and tracing settings of a process.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// What it logs, if `FAIRLEAD_LOG` is unset.
+    /// The log filter to use if `FAIRLEAD_LOG` is unset.
     pub filter: &'static str,
-    /// How.
+    /// The log format.
     pub format: LogFormat,
-    /// An OTLP collector; `None` = no traces.
+    /// URL of the OTLP collector. `None` disables tracing.
     pub otlp_endpoint: Option<String>,
-    /// Name in traces, if `OTEL_SERVICE_NAME` is unset.
+    /// The service name in traces, if `OTEL_SERVICE_NAME` is unset.
     pub service: &'static str,
-    /// Which of its kind it is: the member's or the node's name.
+    /// The instance ID in traces: the name of the member or node.
     pub instance: String,
 }
 
-/// What is exported; see [`Telemetry::end`].
+/// Handle of the trace exporter, if any. Call [`Telemetry::shutdown`] before exiting.
 pub struct Telemetry(Option<(SdkTracerProvider, Duration)>);
 
 impl Telemetry {
-    /// Sends what wasn't sent, for a while: a collector that is gone holds nobody up.
+    /// Exports the remaining spans, with a time limit so that an unreachable collector cannot block the exit.
     pub async fn end(self) {
         if let Some((provider, limit)) = self.0 {
-            // Off this thread, which the exporter's connection may need.
+            // Flush on another thread, because the exporter's connection may need this one.
             let flushed = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(limit));
             let _ = tokio::time::timeout(limit, flushed).await;
         }
     }
 }
 
-/// A collector, whose end and return are logged once each.
+/// A span exporter that logs once when exporting starts to fail and once when it recovers.
 #[derive(Debug)]
 struct Collector {
     exporter: SpanExporter,
@@ -92,9 +94,9 @@ impl trace_sdk::SpanExporter for Collector {
         let done = self.exporter.export(batch).await;
         match &done {
             Err(error) if !self.is_gone.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(%error, "the collector takes no traces: they are dropped until it does");
+                tracing::warn!(%error, "failed to export traces; dropping spans until the collector is available");
             }
-            Ok(()) if self.is_gone.swap(false, Ordering::Relaxed) => tracing::info!("the collector takes traces again"),
+            Ok(()) if self.is_gone.swap(false, Ordering::Relaxed) => tracing::info!("trace export recovered"),
             _ => {}
         }
         done
@@ -113,10 +115,10 @@ impl trace_sdk::SpanExporter for Collector {
     }
 }
 
-/// Starts logging, and tracing if a collector is named; needs a Tokio runtime then.
+/// Starts logging, and tracing if a collector is configured. Tracing needs a Tokio runtime.
 ///
 /// # Errors
-/// A filter or collector address that can't be understood.
+/// Fails if the log filter or the collector URL is invalid.
 pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
     let filter = std::env::var("FAIRLEAD_LOG").unwrap_or_else(|_| settings.filter.to_owned());
     let filter = EnvFilter::try_new(&filter).with_context(|| {
@@ -127,26 +129,26 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
         .with_target(false)
         .with_ansi(std::io::stderr().is_terminal());
     let text = if settings.format == LogFormat::Json { text.json().boxed() } else { text.boxed() };
-    // Spans of traces are no part of log lines.
-    let no_trace = format!("{}=off", trace::TARGET).parse().context("the filter of traces")?;
+    // Exclude the exported spans from log lines.
+    let no_trace = format!("{}=off", trace::TARGET).parse().context("failed to build the log filter for trace spans")?;
     let logging = tracing_subscriber::registry().with(text.with_filter(filter.add_directive(no_trace)));
     let provider = tracer_provider(settings)?;
-    // Not an optional layer: one that is absent has no filter, and every library's every span would be made for it.
+    // Avoid an `Option` layer: `None` has no filter, which would enable every span of every library.
     let started = match &provider {
         Some(provider) => logging.with(exported(provider)).try_init(),
         None => logging.try_init(),
     };
-    started.context("logging was started twice")?;
+    started.context("logging is already initialized")?;
     Ok(switched_on(provider, FLUSH))
 }
 
-/// The same for a client's verb, which logs nothing. A collector that can't be used is no reason not to do what was asked.
+/// Starts tracing for a client command, which does not log. An invalid collector URL causes a warning, not a failure.
 pub fn client(global: &Global) -> Telemetry {
     let settings = Settings { service: "fairlead", otlp_endpoint: global.otlp_endpoint.clone(), ..Settings::default() };
     let provider = match tracer_provider(&settings) {
         Ok(provider) => provider,
         Err(error) => {
-            eprintln!("Warning: this is not traced: {error:#}");
+            eprintln!("Warning: tracing is disabled: {error:#}");
             None
         }
     };
@@ -177,7 +179,7 @@ where
         .with_filter(wanted.with_max_level_hint(LevelFilter::INFO))
 }
 
-/// `None`: nobody wants traces.
+/// Builds the tracer provider, or returns `None` if tracing is disabled.
 fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvider>> {
     let Some(endpoint) = settings.otlp_endpoint.as_deref().filter(|endpoint| !endpoint.is_empty()) else {
         return Ok(None);
@@ -188,7 +190,8 @@ fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvid
     }
     anyhow::ensure!(
         is_collector(endpoint),
-        "--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) is {endpoint:?}, not http://HOST:PORT of a collector that takes OTLP over gRPC"
+        "invalid --otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}: must be the http://HOST:PORT of \
+             an OTLP/gRPC collector"
     );
     let exporter = SpanExporter::builder().with_tonic().with_endpoint(endpoint).build();
     let exporter = exporter.with_context(|| format!("--otlp-endpoint (OTEL_EXPORTER_OTLP_ENDPOINT) {endpoint:?}"))?;
@@ -204,7 +207,7 @@ fn tracer_provider(settings: &Settings) -> anyhow::Result<Option<SdkTracerProvid
     Ok(Some(SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(resource.build()).build()))
 }
 
-/// `http://HOST:PORT`; gRPC has no path.
+/// Returns whether `endpoint` has the form `http://HOST[:PORT]`. A gRPC endpoint has no path.
 fn is_collector(endpoint: &str) -> bool {
     let Ok(uri) = endpoint.parse::<http::Uri>() else { return false };
     let authority = uri.authority().map_or("", |authority| authority.as_str());
@@ -213,10 +216,11 @@ fn is_collector(endpoint: &str) -> bool {
     uri.scheme_str() == Some("http") && !authority.is_empty() && has_port && uri.path() == "/" && uri.query().is_none()
 }
 
-/// Installs the process's metrics recorder, within a Tokio runtime; the answer renders it. `tables`: what the process measures.
+/// Installs the global metrics recorder with the metrics in `tables`, and returns a function that renders them in
+/// Prometheus format. Needs a Tokio runtime.
 ///
 /// # Errors
-/// A recorder was installed before.
+/// Fails if a recorder is already installed.
 pub fn metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + Send + Sync>> {
     let handle = recorder(tables)?;
     Ok(Arc::new(move || handle.render()))
@@ -230,7 +234,7 @@ fn recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
         match kind {
             MetricKind::Counter => {
                 metrics::describe_counter!(name, help);
-                // From zero: the first of its kind is an increase, too.
+                // Export an initial 0, so that the first increment shows up as an increase.
                 if !labelled {
                     metrics::counter!(name).increment(0);
                 }
@@ -243,7 +247,7 @@ fn recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {
     Ok(handle)
 }
 
-/// Histograms keep every sample until they are counted: without this, for ever where nobody scrapes.
+/// Periodically aggregates histogram samples. Otherwise they accumulate without bound if `/metrics` is never scraped.
 async fn count_samples(recorder: PrometheusHandle) {
     loop {
         tokio::time::sleep(COUNT_EVERY).await;
@@ -256,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_collector_is_a_host_and_a_port() {
+    fn validates_collector_url() {
         for good in ["http://127.0.0.1:4317", "http://collector", "http://[::1]:4317/", "http://[::1]"] {
             assert!(is_collector(good), "{good}");
         }
@@ -274,10 +278,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn samples_do_not_pile_up_where_nobody_scrapes() {
+    async fn aggregates_histogram_samples_without_scrapes() {
         let recorder = recorder(&[]).unwrap();
         metrics::histogram!("fairlead_storage_commit_seconds").record(0.125);
-        // To render would count them.
+        // Inspect the debug output, because rendering would aggregate the samples.
         let is_counted = || format!("{recorder:?}").contains("sum: 0.125");
         assert!(!is_counted());
         tokio::task::yield_now().await;

@@ -1,6 +1,6 @@
-//! The whole agent, as users run it: from a delta received to its acknowledgement, under load, with its CPU, memory and
-//! bytes on the wire. The server at the other end of its stream is here, and coalesces as ours does: one delta is
-//! unacknowledged at most.
+//! Benchmarks the real agent process under load: latency from a delta to its acknowledgement, CPU, memory and bytes on
+//! the wire. A mock server feeds the agent and coalesces changes like the real one, with at most one unacknowledged
+//! delta.
 
 use super::services::{all, replace, vip};
 use super::spread;
@@ -22,21 +22,22 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Changes of which each is acknowledged before the next is made, and the time between them.
+/// Number of sequential changes, each acknowledged before the next is sent.
 const ALONE: u32 = 2_000;
+/// Pause between sequential changes.
 const PAUSE: Duration = Duration::from_millis(5);
-/// How long each rate of changes is kept up.
+/// How long each rate of changes is sustained.
 const LOAD: Duration = Duration::from_secs(30);
-/// From the last of them to the last look at the memory: what was needed for a while is given back by then.
+/// Delay between the last change and the final memory sample, long enough for transient memory to be released.
 const REST: Duration = Duration::from_secs(15);
-/// Items in one message of a full view, as the servers cut it.
+/// Items per message of a full view, the same as real servers send.
 const PART: usize = 2_000;
-/// A connection that takes longer was not answered at once.
+/// A connection that takes longer than this needed a SYN retransmission.
 const SECOND_SYN: Duration = Duration::from_millis(900);
-/// HTTP/2's and gRPC's part of every message.
+/// HTTP/2 and gRPC framing overhead per message, in bytes.
 const FRAMING: usize = 9 + 5;
 
-/// Prints a row for each size.
+/// Benchmarks the `fairlead` binary and prints one row per Service count.
 pub fn measure(fairlead: &str, sizes: &[u32]) {
     println!(
         "\n{:22} {:>8}  {:>12} {:>20} {:>22} {:>22} {:>20} {:>14} {:>18} {:>5}",
@@ -87,7 +88,7 @@ async fn one(fairlead: &str, size: u32) {
     let loaded = agent.memory();
     tokio::time::sleep(REST).await;
     let memory = format!("{steady:.1}/{loaded:.1}/{:.1} MiB", agent.memory());
-    // A digest that isn't the view's: the agent drops its view, and asks for a full one.
+    // On a digest mismatch, the agent discards its view and requests a full one.
     let mut wrong = change(&view, size, &mut round);
     stamp(&mut view, &mut wrong);
     wrong.digest = vec![0; 32];
@@ -123,19 +124,19 @@ fn start(fairlead: &str, server: &str, state: &std::path::Path) -> Child {
         .expect("the agent")
 }
 
-/// The allocator's settings, as the agent's unit has them.
+/// Returns the allocator settings from the agent's systemd unit.
 fn allocator() -> &'static str {
     let unit = include_str!("../../../deploy/systemd/fairlead-agent.service");
     unit.lines().find_map(|line| line.strip_prefix("Environment=_RJEM_MALLOC_CONF=")).expect("settings in the unit")
 }
 
-/// The agent's process; ended when dropped.
+/// The agent process, which is killed on drop.
 struct Agent(Child);
 
 impl Agent {
-    /// CPU time so far.
+    /// Returns the CPU time used so far.
     fn cpu(&self) -> Duration {
-        let text = std::fs::read_to_string(format!("/proc/{}/stat", self.0.id())).expect("a living agent");
+        let text = std::fs::read_to_string(format!("/proc/{}/stat", self.0.id())).expect("the agent should be running");
         let ticks: u64 = text
             .rsplit(')')
             .next()
@@ -145,14 +146,14 @@ impl Agent {
             .take(2)
             .map(|word| word.parse::<u64>().expect("ticks"))
             .sum();
-        // The kernel's unit of user space: USER_HZ, 100 everywhere.
+        // Times are in `USER_HZ` ticks, which is always 100 per second.
         Duration::from_millis(ticks * 10)
     }
 
-    /// Resident memory, MiB.
+    /// Returns the resident memory in MiB.
     fn memory(&self) -> f64 {
-        let text = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).expect("a living agent");
-        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("its memory");
+        let text = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).expect("the agent should be running");
+        let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("VmRSS in /proc/PID/status");
         line.trim().trim_end_matches(" kB").parse::<f64>().expect("kB") / 1_024.0
     }
 }
@@ -164,7 +165,7 @@ impl Drop for Agent {
     }
 }
 
-/// Connections to the first service's VIP, one after another.
+/// A thread that connects to the first Service's ClusterIP in a loop.
 struct Clients {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<(u32, u32)>,
@@ -181,7 +182,7 @@ impl Clients {
                 let begun = Instant::now();
                 let stream = TcpStream::connect_timeout(&vip, Duration::from_secs(3));
                 made += 1;
-                // A second SYN is sent after a second.
+                // The kernel retransmits a lost SYN after one second.
                 lost += u32::from(stream.is_err() || begun.elapsed() > SECOND_SYN);
                 std::thread::sleep(Duration::from_micros(500));
             }
@@ -190,26 +191,26 @@ impl Clients {
         Self { stop, thread }
     }
 
-    /// How many were made, and how many of them lost a packet.
+    /// Stops the thread. Returns the number of connection attempts and how many of them lost a packet.
     fn stop(self) -> (u32, u32) {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the clients")
     }
 }
 
-/// Replaces an endpoint of some service.
+/// Returns a delta that replaces one endpoint, and advances `round`.
 fn change(view: &NodeView, size: u32, round: &mut u32) -> NodeDelta {
     *round += 1;
     replace(view, size, *round)
 }
 
-/// Folds it into the server's view, whose digest it then carries.
+/// Applies `delta` to the server's view and sets its digest to that of the result.
 fn stamp(view: &mut NodeView, delta: &mut NodeDelta) {
-    view.fold(delta).expect("a delta that fits");
+    view.fold(delta).expect("the delta should apply");
     delta.digest = view.digest();
 }
 
-/// One stream, at the server's end.
+/// The server's end of one sync stream.
 struct Line {
     inbound: Streaming<AgentMessage>,
     outbound: mpsc::Sender<Result<ServerMessage, Status>>,
@@ -224,7 +225,7 @@ impl Line {
         self.say(server_message::Kind::Delta(delta)).await;
     }
 
-    /// The whole view, in parts, to its acknowledgement.
+    /// Sends the welcome and the full view, and waits for the acknowledgement.
     async fn full(&mut self, view: &NodeView) {
         let welcome = Welcome { cluster_id: "bench".into(), service_cidr: "10.96.0.0/12".into(), ..Welcome::default() };
         self.say(server_message::Kind::Welcome(welcome)).await;
@@ -244,7 +245,8 @@ impl Line {
         }
     }
 
-    /// So many changes a second: from each change to the acknowledgement that covers it, and the share of a core.
+    /// Makes `rate` changes per second. Returns the formatted latency from a change to the acknowledgement that covers
+    /// it, and the agent's CPU usage as a percentage of one core.
     async fn load(
         &mut self,
         view: &mut NodeView,
@@ -264,7 +266,7 @@ impl Line {
                 due.push(begun + step * made);
                 made += 1;
                 let delta = change(view, size, round);
-                view.fold(&delta).expect("a delta that fits");
+                view.fold(&delta).expect("the delta should apply");
                 coalesced.to = delta.to;
                 merge(&mut coalesced.endpoints, delta.endpoints);
             }
@@ -278,7 +280,7 @@ impl Line {
     }
 }
 
-/// Of a service's endpoints, what came and went since the last acknowledgement is never sent.
+/// Coalesces endpoint changes. An endpoint that was added and removed since the last acknowledgement is never sent.
 fn merge(into: &mut Vec<ServiceEndpoints>, groups: Vec<ServiceEndpoints>) {
     for group in groups {
         let Some(old) = into.iter_mut().find(|old| old.service == group.service) else {
@@ -312,10 +314,10 @@ impl NodeSync for Service {
 
 async fn server() -> (String, mpsc::Receiver<Line>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let address = listener.local_addr().expect("its address").to_string();
+    let address = listener.local_addr().expect("the listener's address").to_string();
     let (streams, received) = mpsc::channel(4);
     let serving = tonic::transport::Server::builder().add_service(NodeSyncServer::new(Service(streams)));
-    // Its own `tcp_nodelay` is not for listeners that it is given.
+    // tonic's `tcp_nodelay` setting does not apply to a listener that is passed in.
     let incoming = TcpListenerStream::new(listener).map(|stream| {
         let stream = stream?;
         stream.set_nodelay(true)?;

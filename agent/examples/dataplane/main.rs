@@ -1,7 +1,8 @@
-//! The load program of `make bench-dataplane`: what programming a kernel costs, by data plane and by number of services,
-//! beside kube-proxy's shape of rules in the same run. It measures and prints; it judges nothing. Needs root; it works in a
-//! network namespace of its own, which ends with it.
-#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a failed measurement says so and ends")]
+//! The benchmark behind `make bench-dataplane`: the cost of programming the kernel, by data plane and Service count,
+//! compared with kube-proxy's rule layout in the same run. It prints results and enforces no thresholds.
+//!
+//! Needs root. It runs in its own network namespace, which disappears on exit.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a benchmark may panic on failure")]
 
 mod agent;
 mod first;
@@ -20,18 +21,20 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Changes of a kind: so many, or fewer where they take longer than this together.
+/// Maximum number of changes measured for each kind of change.
 const ROUNDS: u32 = 100;
+/// Time after which no further round is started.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// kube-proxy's nft shape is not filled with more: it took 5 s for 5,000 services, 22 s for 10,000.
+/// Largest size for kube-proxy's nftables layout, which takes 5 s to load 5,000 Services and 22 s for 10,000.
 const SHAPE_UP_TO: u32 = 10_000;
-/// Fewer services are measured for their first connection alone.
+/// Smallest size for which the agent process is benchmarked. Smaller sizes are a baseline for connect latency.
 const AGENT_FROM: u32 = 1_000;
-/// Connections timed; with many more ports come round again, and some SYN meets a TIME_WAIT, with or without rules.
+/// Number of connections timed. With many more, source ports are reused and some SYNs hit a socket in `TIME_WAIT`,
+/// regardless of the rules.
 const CONNECTIONS: usize = 500;
-/// Bytes sent through an established connection.
+/// Bytes sent to measure the throughput of an established connection.
 const STREAMED: usize = 2 << 30;
-/// Answers in this namespace; both endpoints of the first service.
+/// Address of the listener in this namespace that acts as both endpoints of the first Service.
 const POD: &str = "10.244.0.2:8080";
 
 fn main() {
@@ -42,7 +45,7 @@ fn main() {
         .map(|size| size.parse().unwrap())
         .collect();
     let peers: u32 = std::env::args().nth(2).unwrap_or("45000".into()).parse().unwrap();
-    // The agent itself, as users run it.
+    // Path of the `fairlead` binary, for benchmarking the real agent process.
     let fairlead = std::env::args().nth(3);
     enter_host();
     println!(
@@ -58,7 +61,7 @@ fn main() {
     );
     one_rule();
     let (first, rate) = (connect().as_secs_f64() * 1e6, throughput());
-    println!("{:22} {:>8}  {:>67} {first:>11.1} µs {rate:>7.1} Gb/s", "one hand-written rule", 1, "");
+    println!("{:22} {:>8}  {:>67} {first:>11.1} µs {rate:>7.1} Gb/s", "single DNAT rule", 1, "");
     run("nft delete table ip one", "");
     for size in &sizes {
         measure("nftables", Nftables::new(None), *size, None);
@@ -85,7 +88,7 @@ fn main() {
     }
 }
 
-/// Moves this thread to a host of its own, where the first service's pod answers.
+/// Moves this thread to a new network namespace and starts the first Service's pod there.
 fn enter_host() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace needs root");
     for line in [
@@ -104,7 +107,7 @@ fn enter_host() {
     });
 }
 
-/// The least that leads to the first service's pod.
+/// Installs the baseline: a single DNAT rule to the first Service's pod.
 fn one_rule() {
     run(
         "nft -f -",
@@ -123,7 +126,10 @@ fn facts() -> NodeFacts {
     }
 }
 
-/// An endpoint is also replaced `by_hand`, with the program named so, in turn with ours.
+/// Benchmarks one data plane with `size` Services and prints its row.
+///
+/// If `baseline_program` names an iptables variant, each endpoint change alternates with a minimal restore by that
+/// program, for comparison.
 fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, by_hand: Option<&str>) {
     let mut view = NodeView::default();
     view.fold(&all(size)).unwrap();
@@ -137,7 +143,7 @@ fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, by_hand: Opt
     P::adopt(&mut again, &observed);
     let ops = P::diff(&observed, &again, Style::Edit);
     let restart = begun.elapsed();
-    assert!(ops.is_empty(), "a restart changes nothing");
+    assert!(ops.is_empty(), "a restart must not change any rule");
     drop((again, observed));
     let mut step = |view: &mut NodeView, delta: &NodeDelta| {
         let begun = Instant::now();
@@ -164,7 +170,8 @@ fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, by_hand: Opt
         step(&mut view, &delta)
     });
     println!(
-        "{name:22} {size:>8}  {:>9.1} ms {:>9.1} ms {:>17} ms {:>17} ms {:>11.1} µs {:>7.1} Gb/s   {:.2} ms of CPU a change",
+        "{name:22} {size:>8}  {:>9.1} ms {:>9.1} ms {:>17} ms {:>17} ms {:>11.1} µs {:>7.1} Gb/s   {:.2} ms \
+             CPU per change",
         empty.as_secs_f64() * 1e3,
         restart.as_secs_f64() * 1e3,
         spread(added),
@@ -176,11 +183,12 @@ fn measure<P: Plane>(name: &str, kernel: impl Kernel<P>, size: u32, by_hand: Opt
     if by_hand.is_some() {
         let ratio = ours.div_duration_f64(middle(&restored));
         let restored = spread(restored);
-        println!("{:22} {size:>8}  {:>51} {restored:>17} ms  ours: {ratio:.2} times that", "  restored by hand", "");
+        println!("{:22} {size:>8}  {:>51} {restored:>17} ms  ours: {ratio:.2} times that", "  minimal restore", "");
     }
 }
 
-/// An endpoint replaced by hand, beside the rules that are there: a restore of nothing but a service's chain and its endpoints'.
+/// Times the minimal endpoint change with the existing rules in place: a restore of only one Service chain and its
+/// endpoint chains.
 fn partial(program: &str, round: u32) -> Duration {
     let mut text = String::from("*nat\n:HAND-SVC - [0:0]\n:HAND-SEP-0 - [0:0]\n:HAND-SEP-1 - [0:0]\n");
     text.push_str(
@@ -195,7 +203,8 @@ fn partial(program: &str, round: u32) -> Duration {
     begun.elapsed()
 }
 
-/// kube-proxy's nftables layout: a chain a service and an endpoint, a verdict map, and a listing before every change.
+/// Benchmarks kube-proxy's nftables layout: one chain per Service and per endpoint, a verdict map, and a listing of the
+/// table before every change.
 fn peer(size: u32) {
     let mut text = String::from(
         "add table ip kube\nadd map ip kube service-ips { type ipv4_addr . inet_proto . inet_service : verdict ; }\nadd chain ip kube nat-output { type nat hook output priority -100 ; }\nadd rule ip kube nat-output ip daddr . meta l4proto . th dport vmap @service-ips\n",
@@ -233,7 +242,7 @@ fn peer(size: u32) {
     });
     println!(
         "{:22} {size:>8}  {:>9.1} ms {:>12} {:>20} {:>17} ms {:>11.1} µs {:>7.1} Gb/s",
-        "kube-proxy's nft shape",
+        "kube-proxy nft layout",
         empty.as_secs_f64() * 1e3,
         "",
         "",
@@ -244,7 +253,7 @@ fn peer(size: u32) {
     run("nft delete table ip kube", "");
 }
 
-/// How long each round takes, until there were enough.
+/// Runs `run_round` up to [`ROUNDS`] times within [`TIME_LIMIT`] and collects the durations that it returns.
 fn repeat(mut one: impl FnMut(u32) -> Duration) -> Vec<Duration> {
     let begun = Instant::now();
     (0..ROUNDS).map_while(|round| (begun.elapsed() < PATIENCE).then(|| one(round))).collect()
@@ -260,14 +269,14 @@ fn spread(mut times: Vec<Duration>) -> String {
     format!("{:.2} / {:.2}", at(50), at(99))
 }
 
-/// Median of a first connection through the first service's VIP.
+/// Returns the median time to connect to the first Service's ClusterIP.
 fn connect() -> Duration {
     first::median((0..CONNECTIONS).map(|_| first::connect()).collect())
 }
 
-/// Gigabits a second through an established connection to the first service's VIP.
+/// Returns the throughput of one connection to the first Service's ClusterIP, in Gb/s.
 fn throughput() -> f64 {
-    let mut stream = TcpStream::connect((vip(0), 80)).expect("an answer through the VIP");
+    let mut stream = TcpStream::connect((vip(0), 80)).expect("the ClusterIP should accept connections");
     let block = vec![0; 1 << 20];
     let begun = Instant::now();
     for _ in 0..STREAMED / block.len() {

@@ -1,4 +1,4 @@
-//! The services that are measured: of one port and two endpoints each, with names as long as real ones are.
+//! Service fixtures for the benchmarks. Each has one port, two endpoints and names of realistic length.
 
 use fairlead_proto::v1::{Endpoint, EndpointPort, EndpointRef, NodeDelta, ServiceEndpoints, ServiceItem, ServicePort};
 use fairlead_proto::view::{NamespacedName, NodeView};
@@ -14,12 +14,12 @@ fn pod_name(address: &str) -> String {
     format!("checkout-7d9f8b6c5d-{address}")
 }
 
-/// A service's ClusterIP.
+/// Returns the ClusterIP of Service `index`.
 pub fn vip(index: u32) -> Ipv4Addr {
     Ipv4Addr::from_bits(Ipv4Addr::new(10, 96, 1, 0).to_bits() + index)
 }
 
-/// An endpoint's address.
+/// Returns the address of endpoint `replica` (0 or 1) of Service `index`.
 pub fn address(index: u32, which: u32) -> Ipv4Addr {
     if index == 0 {
         Ipv4Addr::new(10, 244, 0, 2)
@@ -28,7 +28,7 @@ pub fn address(index: u32, which: u32) -> Ipv4Addr {
     }
 }
 
-/// A service of one port.
+/// Builds Service `index`, with one TCP port.
 pub fn item(index: u32) -> ServiceItem {
     ServiceItem {
         namespace: NAMESPACE.into(),
@@ -40,7 +40,7 @@ pub fn item(index: u32) -> ServiceItem {
     }
 }
 
-/// An endpoint.
+/// Builds a ready endpoint at `address`.
 pub fn endpoint(address: Ipv4Addr) -> Endpoint {
     Endpoint {
         address: address.to_string(),
@@ -54,17 +54,17 @@ pub fn endpoint(address: Ipv4Addr) -> Endpoint {
     }
 }
 
-/// A change of a service's endpoints.
+/// Builds a change to the endpoints of Service `index`.
 fn change(index: u32, remove: Vec<EndpointRef>, upsert: Vec<Endpoint>) -> ServiceEndpoints {
     ServiceEndpoints { namespace: NAMESPACE.into(), service: name(index), remove, upsert }
 }
 
-/// Both endpoints of a service.
+/// Builds the change that adds both endpoints of Service `index`.
 fn both(index: u32) -> ServiceEndpoints {
     change(index, Vec::new(), (0..2).map(|which| endpoint(address(index, which))).collect())
 }
 
-/// So many services with two endpoints each, as a full view.
+/// Builds a full view of `size` Services with two endpoints each.
 pub fn all(size: u32) -> NodeDelta {
     NodeDelta {
         to: 1,
@@ -74,7 +74,7 @@ pub fn all(size: u32) -> NodeDelta {
     }
 }
 
-/// One service more.
+/// Builds a delta from `revision` that adds Service `index`.
 pub fn add(index: u32, revision: u64) -> NodeDelta {
     NodeDelta {
         from: Some(revision),
@@ -85,7 +85,7 @@ pub fn add(index: u32, revision: u64) -> NodeDelta {
     }
 }
 
-/// One endpoint in another's place, in some service. No address comes twice.
+/// Builds a delta that replaces one endpoint of a Service chosen by `round`. Addresses are never reused.
 pub fn replace(view: &NodeView, size: u32, round: u32) -> NodeDelta {
     let index = round.wrapping_mul(997) % (size - 1) + 1;
     let service = &view.services[&NamespacedName::new(NAMESPACE, name(index))];

@@ -1,4 +1,4 @@
-//! The reconcile loop's drift detection: when it reads the kernel back, and how it repairs what differs.
+//! The reconcile loop's drift handling: schedules drift checks and repairs the differences that they find.
 
 use crate::audit::{Audit, Read, name_drift, rest};
 use crate::kernel::KernelError;
@@ -8,45 +8,46 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// How many times as long it is for a kernel that tells of changes by others: what it didn't tell is our fault or its.
+/// Multiplier of the check interval for a kernel that sends change notifications. Periodic checks then only guard
+/// against missed notifications.
 const TOLD: u32 = 20;
-/// Delay between a foreign change and the next reading, since more changes often follow.
+/// Delay between an external change and the next check, since more changes often follow.
 const NOTICE_AFTER: Duration = Duration::from_millis(200);
-/// Ops remembered during an audit; an audit overtaken by more is thrown away.
+/// A check is discarded if this many operations were executed while it ran.
 const OVERTAKEN: usize = 100_000;
 
 impl<P: Plane> Reconcile<P> {
-    /// Listens to the kernel, if it tells of changes by others.
+    /// Subscribes to the kernel's notifications of external changes, if it supports them.
     pub(super) fn watch(&mut self) -> mpsc::Receiver<()> {
         let (to, noticed) = mpsc::channel(1);
         let notice = move |heard| {
-            // One that is waiting already says as much.
+            // If the channel is full, a notification is already pending.
             if heard && to.try_send(()).is_ok() { true } else { !to.is_closed() }
         };
         self.hears = self.kernel.watch(Box::new(notice)).unwrap_or_else(|error| {
-            tracing::error!(%error, "drift is found by reading only");
+            tracing::error!(%error, "failed to subscribe to rule changes; detecting drift by polling only");
             false
         });
         self.audit_at = Instant::now() + self.period();
         if self.hears {
-            // Of what came between the rules and now nobody told.
+            // Changes between the first sync and the subscription produced no notification.
             self.notice();
         }
         noticed
     }
 
-    /// The kernel doesn't tell any more: it is read as often as one that never did.
+    /// Returns to the normal check interval after notifications have stopped.
     pub(super) fn listen_no_more(&mut self) {
         self.hears = false;
         self.audit_at = self.audit_at.min(Instant::now() + self.period());
     }
 
-    /// Time between two readings.
+    /// Returns the interval between periodic drift checks.
     fn period(&self) -> Duration {
         if self.hears { self.audit_every * TOLD } else { self.audit_every }
     }
 
-    /// Schedules an early reading after a foreign change.
+    /// Schedules an early drift check after an external change.
     pub(super) fn notice(&mut self) {
         self.noticed = true;
         self.audit_at = self.audit_at.min(Instant::now() + NOTICE_AFTER).max(self.rest_until);
@@ -61,15 +62,16 @@ impl<P: Plane> Reconcile<P> {
         self.audit = Some(Audit::begin(self.kernel.clone()));
     }
 
-    /// Compares what was read beside the loop, which copies what it shares: comparing takes long, and a change must not wait.
-    /// `false`: so much has changed meanwhile that it must be read again.
+    /// Starts comparing `observed` with a copy of the desired rules in the background, because comparing is slow and
+    /// must not delay updates. Returns `false` if the read is outdated and must be repeated.
     fn compare(&mut self, observed: P::Observed, audit: Audit<P>) -> bool {
         let fits = self.known && audit.since.len() < OVERTAKEN;
         self.audit = self.desired.as_ref().filter(|_| fits).map(|desired| audit.compare(observed, desired.clone()));
         self.audit.is_some()
     }
 
-    /// An audit has read the kernel, or compared it.
+    /// Handles a finished step of the drift check: starts the comparison, or repairs drift and schedules the next
+    /// check.
     pub(super) fn judge(&mut self, read: Result<Read<P>, KernelError>) {
         let Some(audit) = self.audit.take() else {
             return;
@@ -90,9 +92,9 @@ impl<P: Plane> Reconcile<P> {
             Ok(Read::Differs(observed)) => self.repair(observed, &audit.since),
             Err(error) => {
                 if is_news {
-                    tracing::error!(%error, "the kernel's rules can't be read back, so drift isn't repaired");
+                    tracing::error!(%error, "failed to read the kernel rules; drift cannot be repaired");
                 }
-                // It may have told of what is still to be found.
+                // A notified change may still be undetected, so retry at the shorter interval.
                 next = self.audit_every;
             }
         }
@@ -102,7 +104,7 @@ impl<P: Plane> Reconcile<P> {
         self.audit_at = self.rest_until.max(Instant::now() + wait);
     }
 
-    /// What differs is drift.
+    /// Repairs and reports the differences between `observed` and the desired rules.
     fn repair(&mut self, mut observed: P::Observed, since: &[P::Op]) {
         let Some(desired) = self.desired.as_ref().filter(|_| self.known && since.len() < OVERTAKEN) else {
             self.noticed = true;

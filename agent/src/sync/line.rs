@@ -1,4 +1,4 @@
-//! The sending half of the stream to a server, and the acknowledgements that are due on it.
+//! The sending half of the sync stream, which tracks the pending acknowledgement.
 
 use crate::reconcile::Progress;
 use crate::sync::StreamEnd;
@@ -7,14 +7,14 @@ use fairlead_proto::v1::{AgentMessage, Applied, Failed, NodeDelta, agent_message
 use tokio::sync::mpsc;
 use tracing::Span;
 
-/// The way up to the server.
+/// Sends messages to the server on one stream.
 pub(super) struct Line {
     outbound: mpsc::Sender<AgentMessage>,
-    /// Version of the shared view that the server waits to see acknowledged.
+    /// Version of the shared view whose acknowledgement the server is waiting for.
     pub(super) owed: Option<u64>,
-    /// What was last said to have failed.
+    /// The last failure reported to the server, as a revision and an error.
     pub(super) failed: Option<(u64, String)>,
-    /// Spans of what is being programmed.
+    /// Spans of the traced changes that are being programmed.
     traced: Vec<Span>,
 }
 
@@ -23,7 +23,8 @@ impl Line {
         Self { outbound, owed: None, failed: None, traced: Vec::new() }
     }
 
-    /// Begins a span for each traced change in a step, which ends with its acknowledgement. The view doesn't keep them.
+    /// Starts a span for each traced change in an update. The spans end when the update is acknowledged. The trace
+    /// contexts are removed from `parts`, so that they are not stored with the view.
     pub(super) fn trace(&mut self, parts: &mut [NodeDelta], node: &str) {
         let Some(last) = parts.last_mut() else { return };
         let contexts = std::mem::take(&mut last.traceparents);
@@ -44,7 +45,7 @@ impl Line {
         self.outbound.send(AgentMessage { kind: Some(kind) }).await.map_err(|_| StreamEnd::Closed)
     }
 
-    /// Says what the kernel serves, or refuses, if the server waits for it or believes otherwise.
+    /// Sends `Failed` once for each new failure, or `Applied` once the awaited version is programmed.
     pub(super) async fn acknowledge(&mut self, progress: &Progress) -> Result<(), StreamEnd> {
         if let Some((revision, error)) = &progress.failed {
             if self.failed != progress.failed {
@@ -66,9 +67,9 @@ impl Line {
             let revision = progress.applied;
             tracing::info_span!(target: trace::TARGET, parent: span, "node.acknowledge", revision)
         };
-        // Both end when the word is on its way.
+        // Both spans end once the acknowledgement is queued.
         let traced = std::mem::take(&mut self.traced);
-        let _acknowledging: Vec<Span> = traced.iter().map(acknowledging).collect();
+        let _ack_spans: Vec<Span> = traced.iter().map(acknowledging).collect();
         self.send(agent_message::Kind::Applied(Applied { revision: progress.applied, took_us })).await
     }
 }

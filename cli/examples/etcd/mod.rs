@@ -1,10 +1,10 @@
-//! etcd's API, as far as the load programs use it.
-#![allow(dead_code, reason = "each program uses a part")]
+//! The subset of etcd's API that the benchmarks use.
+#![allow(dead_code, reason = "each benchmark uses a subset")]
 
 use tonic::client::Grpc;
 use tonic::transport::Channel;
 
-/// `PutRequest`, and `RangeRequest` for one key, as far as they are used: both have the key first.
+/// Serves as both a `PutRequest` and a single-key `RangeRequest`, since both have the key in field 1.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Request {
     #[prost(bytes = "vec", tag = "1")]
@@ -13,14 +13,14 @@ pub struct Request {
     pub value: Vec<u8>,
 }
 
-/// Any answer; nothing of it is read.
+/// Any response, with all fields ignored.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Answer {}
 
-/// Asks for something, such as `KV/Put`, by its whole path.
+/// Makes a unary call to `path`, such as `/etcdserverpb.KV/Put`.
 ///
 /// # Errors
-/// etcd's, or the connection's.
+/// Fails if etcd returns an error or the connection breaks.
 pub async fn ask<T, A>(grpc: &mut Grpc<Channel>, path: &'static str, request: T) -> anyhow::Result<A>
 where
     T: prost::Message + 'static,

@@ -1,6 +1,8 @@
-//! gRPC calls, and answers to them, with no more than HTTP/2 needs for them. tonic's client takes as much time for a call as a server does: on a small machine,
-//! where both share the processor, it would be what is measured.
-#![allow(dead_code, reason = "each program uses a part")]
+//! A minimal gRPC client and server directly on HTTP/2.
+//!
+//! tonic's client uses as much CPU per call as a server does. On a small machine where both share the CPU, it would
+//! dominate the measurement.
+#![allow(dead_code, reason = "each benchmark uses a subset")]
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -18,17 +20,17 @@ use tonic::Status;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// More than all answers that are under way.
+/// HTTP/2 flow control window, larger than all responses in flight combined.
 const WINDOW: u32 = 16 << 20;
 
-/// A connection that many share.
+/// An HTTP/2 connection. Clones share it.
 #[derive(Clone)]
 pub struct Line {
     requests: SendRequest<Bytes>,
     server: String,
 }
 
-/// One RPC on it.
+/// One gRPC method on a [`Connection`], which can be called repeatedly.
 #[derive(Clone)]
 pub struct Call {
     requests: SendRequest<Bytes>,
@@ -36,10 +38,10 @@ pub struct Call {
 }
 
 impl Line {
-    /// Connects to host:port.
+    /// Connects to `server`, given as `host:port`.
     ///
     /// # Errors
-    /// Nobody speaks HTTP/2 there.
+    /// Fails if the connection or the HTTP/2 handshake fails.
     pub async fn open(server: &str) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(server).await.with_context(|| server.to_owned())?;
         stream.set_nodelay(true)?;
@@ -51,10 +53,10 @@ impl Line {
         Ok(Self { requests, server: server.to_owned() })
     }
 
-    /// An RPC by its whole path.
+    /// Returns a handle for the method with the full path `path`.
     ///
     /// # Errors
-    /// It is no path.
+    /// Fails if `path` is not a valid URI path.
     pub fn call(&self, path: &str) -> anyhow::Result<Call> {
         let head = Request::post(format!("http://{}{path}", self.server))
             .header("content-type", "application/grpc")
@@ -65,21 +67,21 @@ impl Line {
 }
 
 impl Call {
-    /// Asks, and waits for the whole answer, which isn't decoded.
+    /// Makes a unary call and returns the undecoded response.
     ///
     /// # Errors
-    /// The server's, or the connection's.
+    /// Fails if the server returns an error or the connection breaks.
     pub async fn ask(&mut self, message: &impl prost::Message) -> anyhow::Result<Bytes> {
         let mut talk = self.begin(message, true).await?;
-        let answer = talk.hear().await?.context("no answer")?;
-        ensure!(talk.hear().await?.is_none(), "two answers");
+        let answer = talk.hear().await?.context("no response message")?;
+        ensure!(talk.hear().await?.is_none(), "more than one response message");
         Ok(answer)
     }
 
-    /// Says the first message of a call, which may be the last.
+    /// Starts a call with its first message. `is_last` closes the request stream.
     ///
     /// # Errors
-    /// The server's, or the connection's.
+    /// Fails if the server returns an error or the connection breaks.
     pub async fn begin(&mut self, message: &impl prost::Message, is_last: bool) -> anyhow::Result<Talk> {
         poll_fn(|cx| self.requests.poll_ready(cx)).await?;
         let (answer, mut up) = self.requests.send_request(self.head.clone(), false)?;
@@ -92,7 +94,7 @@ impl Call {
     }
 }
 
-/// A call under way.
+/// A call in progress.
 pub struct Talk {
     up: SendStream<Bytes>,
     down: RecvStream,
@@ -100,18 +102,18 @@ pub struct Talk {
 }
 
 impl Talk {
-    /// Says another message.
+    /// Sends another message.
     ///
     /// # Errors
-    /// The connection's.
+    /// Fails if the stream or the connection is closed.
     pub fn say(&mut self, message: &impl prost::Message) -> anyhow::Result<()> {
         Ok(self.up.send_data(framed(message)?, false)?)
     }
 
-    /// The server's next message; `None`: it has ended well.
+    /// Returns the server's next message, or `None` if the call ended successfully.
     ///
     /// # Errors
-    /// The server's, or the connection's.
+    /// Fails if the server returns an error or the connection breaks.
     pub async fn hear(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
             if let Some(message) = self.pieces.message()? {
@@ -142,12 +144,12 @@ fn check(end: &HeaderMap) -> anyhow::Result<()> {
     }
 }
 
-/// A payload of about the size of a Service object.
+/// Returns a payload of about the size of a Service object.
 pub fn payload(round: u64) -> String {
     "0".repeat(380) + &format!("{round:020}")
 }
 
-/// A service with that payload, as a program writes it: a message, as etcd gets one.
+/// Builds a Service that carries [`payload`]. It is a protobuf message, not a manifest, to match what etcd receives.
 pub fn service(name: &str, round: u64) -> Option<Input> {
     let metadata = ObjectMeta {
         name: name.into(),
@@ -161,10 +163,10 @@ pub fn service(name: &str, round: u64) -> Option<Input> {
     Some(Input { form: Some(input::Form::Object(service.into())) })
 }
 
-/// Answers every call that comes in with the same bytes, and does nothing else: no store is faster than that.
+/// Responds to every call with `bytes` zero bytes and does nothing else. This is an upper bound on any store's speed.
 ///
 /// # Errors
-/// The listener's.
+/// Fails if accepting a connection fails.
 pub async fn answer_all(listener: TcpListener, bytes: u32) -> anyhow::Result<()> {
     let mut message = BytesMut::new();
     message.put_u8(0);

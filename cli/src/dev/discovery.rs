@@ -21,9 +21,9 @@ const MAX_BYTES: u64 = 4096;
 /// A running `fairlead dev`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Instance {
-    /// Its plaintext gRPC address.
+    /// The plaintext address of the gRPC API.
     pub server: SocketAddr,
-    /// The network namespace of its data plane, if it created one.
+    /// The network namespace of the data plane, if the instance created one.
     pub netns: Option<PathBuf>,
 }
 
@@ -31,16 +31,16 @@ fn socket_address(uid: u32) -> io::Result<net::SocketAddr> {
     net::SocketAddr::from_abstract_name(format!("fairlead-dev-{uid}"))
 }
 
-/// Announces an instance until the process ends.
+/// Announces an instance until the process exits.
 ///
 /// # Errors
-/// Another instance of the same user is announced already.
+/// Fails if the same user has already announced another instance.
 pub fn announce(instance: &Instance) -> io::Result<()> {
     let announcement = serde_json::to_vec(instance)?;
     let listener = UnixListener::bind_addr(&socket_address(geteuid().as_raw())?)?;
     std::thread::Builder::new().name("discovery".into()).spawn(move || {
         for mut client in listener.incoming().flatten() {
-            // It fits into the socket's buffer, so a client that does not read blocks nothing.
+            // The announcement fits into the socket buffer, so a client that does not read cannot block this thread.
             let _ = client.write_all(&announcement);
         }
     })?;

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 /// Where the relay listens. Not 127.0.0.1, so that the user's own processes can still bind that address's port 53.
 pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53)), 53);
-/// Most UDP queries, and most TCP connections, in flight.
+/// Maximum number of UDP queries in flight, and separately of TCP connections.
 const MAX_IN_FLIGHT: usize = 64;
-/// Longest life of one UDP query or TCP connection.
+/// Time limit for one UDP query or TCP connection.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_DATAGRAM: usize = 65_535;
 

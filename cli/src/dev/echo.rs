@@ -1,4 +1,4 @@
-//! The built-in echo pod: a tiny HTTP server that answers with its name and who asked.
+//! The built-in echo pod: a minimal HTTP server that responds with the request line and the client's address.
 
 use anyhow::Context as _;
 use std::io::{Read as _, Write as _};
@@ -6,17 +6,17 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
-/// Serves in this process's own namespace on a free port.
+/// Starts the server on a free port in this process's network namespace, and returns its address.
 pub fn serve_here(ip: IpAddr) -> anyhow::Result<SocketAddr> {
-    let listener = TcpListener::bind((ip, 0)).context("echo pod")?;
+    let listener = TcpListener::bind((ip, 0)).context("failed to start the echo pod")?;
     let address = listener.local_addr()?;
     std::thread::Builder::new().name("echo".into()).spawn(move || serve(&listener))?;
     Ok(address)
 }
 
-/// Serves in another network namespace: a thread enters it and stays there.
+/// Starts the server on a dedicated thread that enters the network namespace `netns`.
 pub fn serve_in(netns: &Path, address: SocketAddr) -> anyhow::Result<()> {
-    let namespace = std::fs::File::open(netns).with_context(|| format!("can't open {}", netns.display()))?;
+    let namespace = std::fs::File::open(netns).with_context(|| format!("failed to open {}", netns.display()))?;
     let (bound, result) = std::sync::mpsc::channel();
     std::thread::Builder::new().name("echo".into()).spawn(move || {
         let listener = nix::sched::setns(&namespace, nix::sched::CloneFlags::CLONE_NEWNET)
@@ -32,12 +32,12 @@ pub fn serve_in(netns: &Path, address: SocketAddr) -> anyhow::Result<()> {
             }
         }
     })?;
-    result.recv()?.with_context(|| format!("echo pod on {address}"))
+    result.recv()?.with_context(|| format!("failed to start the echo pod on {address}"))
 }
 
 fn serve(listener: &TcpListener) {
     for stream in listener.incoming().flatten() {
-        // One at a time and briefly: this is a demonstration, not a web server.
+        // Connections are served one at a time with a short timeout, which is enough for a demo.
         let _ = answer(stream);
     }
 }

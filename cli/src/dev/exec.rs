@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_hosts_line_of_nsswitch_conf_is_replaced() {
+    fn replaces_only_hosts_line_of_nsswitch_conf() {
         let current = "passwd: files systemd\n hosts : files resolve [!UNAVAIL=return] dns\nnetworks: files";
         assert_eq!(nsswitch_conf(current), "passwd: files systemd\nnetworks: files\nhosts: files dns\n");
     }

@@ -1,7 +1,7 @@
 //! `fairlead dev`: a server, an agent and an echo pod in one process, usable within two seconds.
 //!
-//! As root the data plane lives in a network namespace of its own, which goes with the process; else rules are only
-//! rendered. Not for production: one member, plaintext, loopback.
+//! As root, the data plane runs in its own network namespace, which is deleted on exit. Otherwise rules are only
+//! rendered. It is not for production: it has one member and uses plaintext on loopback.
 
 pub mod discovery;
 mod dns_relay;
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Name of the one member and of the one node.
+/// Name of the single member and of the single node.
 const NAME: &str = "dev";
 
 /// The DNS suffix of Services.
@@ -40,46 +40,47 @@ const DISCOVERY_HINT: &str =
     "Without another client configuration, fairlead commands use this instance: --config is optional.";
 const EXEC_HINT: &str = "`fairlead dev exec COMMAND` runs a command that can reach Services by ClusterIP and by name.";
 
-/// Where the data plane's rules go.
+/// The network namespace in which rules are installed.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Netns {
-    /// A network namespace of its own
+    /// A temporary network namespace; needs root
     Own,
-    /// This host's
+    /// The host's network namespace
     Host,
 }
 
 /// Run a server, an agent and an echo pod in one process.
 #[derive(Args)]
 pub struct DevArgs {
-    /// Where everything is stored [default: ~/.local/share/fairlead/dev]
+    /// Directory for the data and the generated client.yaml and kubeconfig.yaml [default: ~/.local/share/fairlead/dev]
     #[arg(long, env = "FAIRLEAD_DATA_DIR")]
     data_dir: Option<PathBuf>,
-    /// Data plane: auto (nftables where it can be, else ipvs, else iptables), iptables, ipvs, nftables or dry-run
+    /// Data plane: auto, nftables, ipvs, iptables or dry-run. auto selects the first of nftables, ipvs and iptables
+    /// that the host supports; without root it only renders the rules, like dry-run
     #[arg(long, default_value = "auto", env = "FAIRLEAD_MODE")]
     mode: String,
-    /// Where the rules go
+    /// Network namespace in which to install the rules
     #[arg(long, value_enum, default_value = "own")]
     netns: Netns,
-    /// gRPC
+    /// Listen address of the gRPC API
     #[arg(long, default_value = "127.0.0.1:7400", env = "FAIRLEAD_LISTEN_GRPC")]
     listen_grpc: SocketAddr,
-    /// Raft peer address; keep it the same for one data directory [default: 127.0.0.1, on the port after gRPC's]
+    /// Listen address for Raft; keep it the same for one data directory [default: 127.0.0.1, on the gRPC port plus 1]
     #[arg(long)]
     listen_peer: Option<SocketAddr>,
-    /// Kubernetes' API, /livez and /readyz, without TLS
+    /// Listen address of the Kubernetes API, /livez and /readyz, over plain HTTP
     #[arg(long, default_value = "127.0.0.1:7443", env = "FAIRLEAD_LISTEN_HTTPS")]
     listen_https: SocketAddr,
-    /// DNS
+    /// Listen address for DNS, over UDP and TCP
     #[arg(long, default_value = "127.0.0.1:7453", env = "FAIRLEAD_LISTEN_DNS")]
     listen_dns: SocketAddr,
-    /// /metrics, /livez and /readyz
+    /// Listen address for /metrics, /livez and /readyz
     #[arg(long, default_value = "127.0.0.1:7490", env = "FAIRLEAD_LISTEN_METRICS")]
     listen_metrics: SocketAddr,
-    /// Range of ClusterIPs, or one of each family for dual-stack
+    /// Range of ClusterIPs, or one per IP family for dual-stack
     #[arg(long, default_value = "10.96.0.0/12", env = "FAIRLEAD_SERVICE_CIDR", value_name = "CIDR[,CIDR]")]
     service_cidr: Cidrs,
-    /// Don't seed the echo service
+    /// Do not create the echo Pod and Service
     #[arg(long)]
     empty: bool,
     #[command(subcommand)]
@@ -92,18 +93,18 @@ enum DevCommand {
     Exec(exec::ExecArgs),
 }
 
-/// Where the data plane of this run is.
+/// The data plane of this instance: its mode, network namespace and addresses.
 struct Plane {
     mode: Mode,
-    /// Own namespace, removed on drop.
+    /// The dedicated network namespace, if any. It must be removed explicitly.
     netns: Option<netns::Namespace>,
-    /// Address of the node, or one of each family.
+    /// The node's addresses, one per IP family.
     node_ips: Vec<IpAddr>,
-    /// Where the echo pod is, at each of its addresses.
+    /// The echo pod's addresses, one per IP family.
     echo: Vec<SocketAddr>,
 }
 
-/// Runs until a signal.
+/// Runs `dev exec`, or the development cluster until a signal stops it.
 pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
     if let Some(DevCommand::Exec(command)) = &args.command {
         anyhow::ensure!(
@@ -122,7 +123,7 @@ pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
     })?;
     let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
     std::fs::create_dir_all(&data_dir)
-        .with_context(|| format!("can't make the data directory {}", data_dir.display()))?;
+        .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;
     let cancel = signals()?;
     let (started, ready) = oneshot::channel();
     let server = tokio::spawn(fairlead_server::run(server_config(&args, &data_dir)?, cancel.clone(), Some(started)));
@@ -213,7 +214,7 @@ async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
         let echo = if args.empty { SocketAddr::new(loopback, 0) } else { echo::serve_here(loopback)? };
         return Ok(Plane { mode, netns: None, node_ips: vec![loopback], echo: vec![echo] });
     }
-    anyhow::ensure!(root, "a network namespace of its own needs root: run as root, or with --mode dry-run");
+    anyhow::ensure!(root, "creating a network namespace needs root; run as root or use --mode dry-run");
     let namespace =
         netns::Namespace::create(&format!("fairlead-dev-{}", std::process::id()), args.service_cidr).await?;
     let mode = match fairlead_agent::resolve_mode(mode, Some(namespace.path())).await {
@@ -223,7 +224,7 @@ async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
             return Err(error.into());
         }
     };
-    // Of the services' families, in their order: an endpoint has its service's.
+    // One address per Service IP family, in the same order, because an endpoint must match its Service's family.
     let of_each = |v4: Ipv4Addr, v6: Ipv6Addr| -> Vec<IpAddr> {
         args.service_cidr.iter().map(|cidr| if cidr.addr().is_ipv4() { v4.into() } else { v6.into() }).collect()
     };
@@ -241,7 +242,7 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
     let next_port = SocketAddr::from(([127, 0, 0, 1], args.listen_grpc.port().checked_add(1).unwrap_or(7401)));
     let peer = args.listen_peer.unwrap_or(next_port);
     Ok(fairlead_server::Config {
-        // Its network is nobody else's.
+        // Allow any external IP, since this network is private to the instance.
         external_ip_cidrs: vec!["0.0.0.0/0".parse()?, "::/0".parse()?],
         name: NAME.into(),
         data_dir: data_dir.join("server"),
@@ -282,7 +283,8 @@ fn agent_config(args: &DevArgs, data_dir: &Path, plane: &Plane) -> fairlead_agen
     }
 }
 
-/// Applies the echo pod and its service, and waits until they are programmed. The answer is the VIP.
+/// Applies the echo Pod and Service, unless `--empty` is set, and waits until the node is programmed. Returns the
+/// Service's ClusterIP.
 async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
     let endpoint = format!("http://{}", args.listen_grpc);
     let mut objects = ObjectsClient::connect(endpoint.clone()).await?;
@@ -316,7 +318,7 @@ async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
         revision = 0;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    anyhow::bail!("the seeded service was not programmed within 10 s: see `fairlead status`")
+    anyhow::bail!("the echo Service was not programmed within 10 s; run `fairlead status` for details")
 }
 
 async fn delete_echo_pod(objects: &mut ObjectsClient<tonic::transport::Channel>) -> Result<(), tonic::Status> {
@@ -332,9 +334,9 @@ async fn endpoint_is_ready(objects: &mut ObjectsClient<tonic::transport::Channel
     Ok(object.as_endpoints().is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready)))
 }
 
-/// One apply, boxed so that it can be tried again.
+/// An apply call that consumes the client, so that a retry closure can return its future.
 trait ApplyOnce {
-    /// Applies.
+    /// Sends one apply request.
     async fn apply_once(self, request: ApplyRequest) -> Result<fairlead_proto::v1::ObjectResponse, tonic::Status>;
 }
 
@@ -344,7 +346,8 @@ impl ApplyOnce for ObjectsClient<tonic::transport::Channel> {
     }
 }
 
-/// The single member may still be electing itself.
+/// Retries `attempt` for up to 10 s, because the single member may still be electing itself. Invalid arguments are not
+/// retried.
 async fn retry<T, F: Future<Output = Result<T, tonic::Status>>>(attempt: impl Fn() -> F) -> anyhow::Result<T> {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
@@ -384,6 +387,6 @@ fn seeds(plane: &Plane) -> [serde_json::Value; 2] {
 }
 
 fn default_data_dir() -> anyhow::Result<PathBuf> {
-    let home = std::env::var_os("HOME").context("HOME is not set: say --data-dir")?;
+    let home = std::env::var_os("HOME").context("HOME is not set; pass --data-dir")?;
     Ok(PathBuf::from(home).join(".local/share/fairlead/dev"))
 }

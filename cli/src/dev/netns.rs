@@ -1,4 +1,5 @@
-//! The network namespace of `fairlead dev`: loopback with a node's and a pod's address, and a route for VIPs.
+//! The network namespace of `fairlead dev`. Its loopback interface has the node and pod addresses and a route for
+//! ClusterIPs.
 
 use anyhow::Context as _;
 use fairlead_server::machine::ranges::Cidrs;
@@ -16,9 +17,9 @@ use std::path::{Path, PathBuf};
 pub const NODE_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 0, 1);
 /// The echo pod's address in the namespace.
 pub const POD_IP: Ipv4Addr = Ipv4Addr::new(10, 244, 0, 2);
-/// The node's other address, where services have addresses of IPv6.
+/// The node's IPv6 address, used if there is an IPv6 Service range.
 pub const NODE_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 0, 0, 0, 0, 1);
-/// The echo pod's other address.
+/// The echo pod's IPv6 address.
 pub const POD_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 0, 0, 0, 0, 2);
 
 /// A named network namespace (`ip netns`); [`Namespace::remove`] deletes it.
@@ -27,12 +28,12 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes it and gives loopback its addresses and the service ranges their routes.
+    /// Creates the namespace, assigns the loopback addresses and adds routes for `service_cidrs`.
     pub async fn create(name: &str, service_cidrs: Cidrs) -> anyhow::Result<Self> {
         let namespace = Self { name: name.to_owned() };
         let path = namespace.path();
         let made = tokio::task::spawn_blocking(move || make(&path)).await?;
-        made.with_context(|| format!("can't make the network namespace {name}"))?;
+        made.with_context(|| format!("failed to create the network namespace {name}"))?;
         if let Err(error) = enter_and_configure(namespace.path(), service_cidrs).await {
             namespace.remove().await;
             return Err(error);
@@ -40,28 +41,30 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// Its name, as `ip netns exec` wants it.
+    /// Returns the name to pass to `ip netns exec`.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its file.
+    /// Returns the path of the namespace file.
     pub fn path(&self) -> PathBuf {
         Path::new("/run/netns").join(&self.name)
     }
 
-    /// Deletes it with everything in it.
+    /// Deletes the namespace with everything in it.
     pub async fn remove(self) {
         if let Err(error) = NetworkNamespace::del(self.name.clone()).await {
-            tracing::warn!(netns = self.name, %error, "can't delete the network namespace");
+            tracing::warn!(netns = self.name, %error, "failed to delete the network namespace");
         }
     }
 }
 
-/// Makes a named namespace where `ip netns` looks for it. rtnetlink's helper forks for that, and its child's exit would run
-/// the destructors of this process's libraries: RocksDB's crash.
+/// Creates a named namespace at `path`, where `ip netns` finds it.
+///
+/// rtnetlink's helper is not used because it forks. The child's exit would run the destructors of this process's
+/// libraries, and RocksDB's destructors crash there.
 fn make(path: &Path) -> anyhow::Result<()> {
-    let directory = path.parent().context("no directory")?;
+    let directory = path.parent().context("the namespace path has no parent directory")?;
     std::fs::create_dir_all(directory)?;
     share(directory)?;
     std::fs::File::options().write(true).create_new(true).open(path)?;
@@ -77,7 +80,7 @@ fn make(path: &Path) -> anyhow::Result<()> {
     Ok(mounted?)
 }
 
-/// A mount in it is seen in every mount namespace, as with `ip netns`.
+/// Makes `directory` a shared mount, as `ip netns` does, so that mounts in it propagate to every mount namespace.
 fn share(directory: &Path) -> nix::Result<()> {
     let shared = || mount(None::<&str>, directory, None::<&str>, MsFlags::MS_SHARED | MsFlags::MS_REC, None::<&str>);
     shared().or_else(|_| {
@@ -86,7 +89,7 @@ fn share(directory: &Path) -> nix::Result<()> {
     })
 }
 
-/// A thread of its own enters the namespace: the process's others stay where they are.
+/// Configures the namespace from a dedicated thread, so that the other threads stay in their namespace.
 async fn enter_and_configure(path: PathBuf, service_cidrs: Cidrs) -> anyhow::Result<()> {
     let (done, result) = tokio::sync::oneshot::channel();
     std::thread::Builder::new().name("netns".into()).spawn(move || {
@@ -112,16 +115,17 @@ async fn configure(service_cidrs: Cidrs) -> anyhow::Result<()> {
         .await?
         .context("no loopback in the namespace")?;
     let index = lo.header.index;
-    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.context("loopback up")?;
+    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.context("failed to bring up the loopback interface")?;
     let mut addresses: Vec<(IpAddr, u8)> = vec![(NODE_IP.into(), 32), (POD_IP.into(), 32)];
     if service_cidrs.iter().any(|cidr| cidr.addr().is_ipv6()) {
         addresses.extend([(NODE_IPV6.into(), 128), (POD_IPV6.into(), 128)]);
     }
     for (ip, length) in addresses {
         let mut request = handle.address().add(index, ip, length);
-        // Nobody else can have it, and until IPv6 has made sure of that no route may name it as its source.
+        // Skip duplicate address detection. No conflict is possible, and a tentative address cannot be a route's
+        // source.
         request.message_mut().header.flags |= AddressHeaderFlags::Nodad;
-        request.execute().await.with_context(|| format!("address {ip}"))?;
+        request.execute().await.with_context(|| format!("failed to add address {ip}"))?;
     }
     debug_assert!(lo.header.flags.contains(LinkFlags::Loopback));
     // connect() needs some route before the rules can rewrite the destination; the source is then the node's address.
@@ -138,7 +142,7 @@ async fn configure(service_cidrs: Cidrs) -> anyhow::Result<()> {
                 .pref_source(NODE_IPV6)
                 .build(),
         };
-        handle.route().add(route).execute().await.with_context(|| format!("route of the service range {cidr}"))?;
+        handle.route().add(route).execute().await.with_context(|| format!("failed to add a route for the Service range {cidr}"))?;
     }
     Ok(())
 }
