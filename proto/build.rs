@@ -1,10 +1,10 @@
-//! Compiles the .proto files with protox (no protoc to install) and gives the object kinds serde's derives with
-//! Kubernetes' JSON names, so that one definition is the wire, stored and manifest form.
+//! Compiles the .proto files with protox, so that protoc is not required. Object kinds get serde derives with
+//! Kubernetes' JSON names, so one definition serves as the wire, storage and manifest format.
 
 use prost::Message as _;
 use std::{env, fs, path::PathBuf};
 
-/// Messages that are part of a manifest.
+/// Messages that appear in manifests and therefore need serde derives.
 const MANIFEST_MESSAGES: &[&str] = &[
     "ObjectMeta",
     "OwnerReference",
@@ -60,7 +60,7 @@ const SPECIAL_NAMES: &[(&str, &str)] = &[
     ("PodStatus.host_ip", "hostIP"),
 ];
 
-/// Never in a manifest: kept beside it.
+/// Fields that are stored with an object but never appear in its manifest.
 const UNRENDERED: &[&str] = &[
     "ObjectMeta.last_applied",
     "ObjectMeta.managed_fields",
@@ -100,7 +100,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".fairlead.internal.v1.LogEntry.normal")
         .bytes(".fairlead.internal.v1.Proposal")
         .bytes(".fairlead.internal.v1.Outcome.object")
-        // Handed from hand to hand on a write's way: with the object inside, every future on it would hold several copies.
+        // Boxed because a write passes the command through many futures, each of which would otherwise be large enough
+        // for several copies of the object.
         .boxed(".fairlead.internal.v1.Put.object");
     for message in MANIFEST_MESSAGES {
         let path = format!(".fairlead.v1.{message}");

@@ -1,14 +1,15 @@
-//! A digest of a set that costs O(change): the lane-wise sum of its members' SHA-256. Two equal sets have equal
-//! digests whatever the order of insertion. It finds accidents (a lost delta, a diverged replica), not forgery.
+//! An incrementally updated digest of a set: the lane-wise sum of the SHA-256 hashes of its members. Updates cost
+//! O(change), and equal sets have equal digests regardless of insertion order. It detects accidents, such as a lost
+//! delta or a diverged replica, but not forgery.
 
 use sha2::{Digest as _, Sha256};
 
-/// Sum of the hashes of a set's members.
+/// The sum of the hashes of a set's members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SetDigest([u64; 4]);
 
 impl SetDigest {
-    /// Adds a member. `tag` keeps members of different families apart.
+    /// Adds a member. `tag` distinguishes members of different types that have the same encoding.
     pub fn add(&mut self, tag: u8, encoded: &[u8]) {
         for (lane, word) in self.0.iter_mut().zip(hash(tag, encoded)) {
             *lane = lane.wrapping_add(word);
@@ -29,13 +30,13 @@ impl SetDigest {
         }
     }
 
-    /// The digest as 32 bytes.
+    /// Returns the digest as 32 bytes.
     #[must_use]
     pub fn to_bytes(self) -> Vec<u8> {
         self.0.map(u64::to_be_bytes).as_flattened().to_vec()
     }
 
-    /// The digest as 64 hex digits.
+    /// Returns the digest as 64 hex digits.
     #[must_use]
     pub fn to_hex(self) -> String {
         let [a, b, c, d] = self.0;

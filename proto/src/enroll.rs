@@ -1,4 +1,5 @@
-//! Joining with a token: the server's CA is checked against the token's hash, and only then the secret is sent.
+//! Client side of enrollment and joining. The server's CA is verified against the hash in the join token before the
+//! token's secret is sent.
 
 use crate::tls::{self, Credentials, SERVER_NAME, TlsError, Transport};
 use crate::token::JoinToken;
@@ -10,38 +11,38 @@ use tonic::transport::{Channel, Endpoint};
 
 const CONNECT: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(25);
-/// Attempts to join, and the pause between two.
+/// Maximum number of join attempts.
 const ATTEMPTS: u32 = 30;
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Why nobody joined.
+/// An error from enrolling, renewing a certificate or joining the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrollError {
-    /// An address that is none, no connection, or a CA that is not the token's.
-    #[error("can't join through {server}: {why}")]
+    /// The address is invalid, the connection failed, or the server's CA does not match the token.
+    #[error("failed to join through {server}: {why}")]
     Connect {
-        /// Which server.
+        /// The server's address.
         server: String,
-        /// The innermost reason.
+        /// The root cause.
         why: String,
     },
-    /// The cluster said no.
-    #[error("{server} refuses: {why}")]
+    /// The server returned an error.
+    #[error("{server} rejected the request: {why}")]
     Refused {
-        /// Which server.
+        /// The server's address.
         server: String,
-        /// Its word.
+        /// The server's error message.
         why: String,
     },
-    /// No key could be made, or what came back can't be used.
+    /// Key generation failed, or the credentials are unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
-/// What a node is given.
+/// Exchanges a join token for the credentials of the node `name`.
 ///
 /// # Errors
-/// [`EnrollError`].
+/// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
 pub async fn node(server: &str, token: &JoinToken, name: &str) -> Result<Credentials, EnrollError> {
     let (key, request) = tls::certificate_request(&[])?;
     let request = EnrollRequest {
@@ -57,10 +58,11 @@ pub async fn node(server: &str, token: &JoinToken, name: &str) -> Result<Credent
     Ok(Credentials { ca: answer.ca, certificate: answer.certificate, key })
 }
 
-/// What a server is given: towards members, towards clients.
+/// Exchanges a join token for a server's peer credentials and client-facing credentials, in that order. The
+/// client-facing certificate includes the given DNS names and IP addresses.
 ///
 /// # Errors
-/// [`EnrollError`].
+/// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
 pub async fn server(
     server: &str,
     token: &JoinToken,
@@ -84,10 +86,10 @@ pub async fn server(
     ])
 }
 
-/// A node's next credentials, asked for with the ones that it has.
+/// Renews a node's credentials, authenticating with its current ones.
 ///
 /// # Errors
-/// [`EnrollError`].
+/// Returns [`EnrollError`] if the server is unreachable or rejects the request.
 pub async fn renew(server: &str, held: &Credentials) -> Result<Credentials, EnrollError> {
     let (key, certificate_request) = tls::certificate_request(&[])?;
     let mut client = connect(server, &Transport::tls(tls::client_config(held)?)).await?;
@@ -96,17 +98,17 @@ pub async fn renew(server: &str, held: &Credentials) -> Result<Credentials, Enro
     Ok(Credentials { ca: answer.ca, certificate: answer.certificate, key })
 }
 
-/// A new member's place in the cluster. Tried again while the cluster has no leader.
+/// Joins the cluster as a new member. Retries while the server is unreachable or the cluster has no leader.
 ///
 /// # Errors
-/// [`EnrollError`].
+/// Returns the last [`EnrollError`] if the request is rejected or all attempts fail.
 pub async fn join(server: &str, transport: &Transport, request: &JoinRequest) -> Result<JoinResponse, EnrollError> {
     let mut last = None;
     for _ in 0..ATTEMPTS {
         let answer = match channel(server, transport).await {
             Ok(channel) => MembersClient::new(channel).join(request.clone()).await,
             Err(error) => {
-                tracing::warn!("can't join yet: {error}");
+                tracing::warn!("join attempt failed; retrying: {error}");
                 last = Some(error);
                 tokio::time::sleep(AGAIN).await;
                 continue;
@@ -120,12 +122,12 @@ pub async fn join(server: &str, transport: &Transport, request: &JoinRequest) ->
                 if !again {
                     break;
                 }
-                tracing::warn!("can't join yet: {}", status.message());
+                tracing::warn!("join attempt failed; retrying: {}", status.message());
                 tokio::time::sleep(AGAIN).await;
             }
         }
     }
-    Err(last.unwrap_or_else(|| EnrollError::Refused { server: server.to_owned(), why: "no answer".into() }))
+    Err(last.unwrap_or_else(|| EnrollError::Refused { server: server.to_owned(), why: "no response".into() }))
 }
 
 async fn pinned(server: &str, token: &JoinToken) -> Result<BootstrapClient<Channel>, EnrollError> {
@@ -147,7 +149,7 @@ fn refused(server: &str, status: &tonic::Status) -> EnrollError {
     EnrollError::Refused { server: server.to_owned(), why: status.message().to_owned() }
 }
 
-/// The innermost reason of an error, which is what a person can act on.
+/// Returns the message of the innermost source of `error`, which is usually the actionable one.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

@@ -1,34 +1,36 @@
-//! Points at which a process can be made to die as power would leave it: between two steps that a crash must not tear apart.
-//! Only builds with debug assertions have them, so no release has. `FAIRLEAD_CRASH=NAME:N` ends a process when it comes to the
-//! point of that name for the Nth time.
+//! Failpoints for crash-safety tests. A failpoint aborts the process between two storage steps, as a power failure
+//! would.
+//!
+//! `FAIRLEAD_CRASH=NAME:N` aborts the process when it reaches the named [`Point`] for the Nth time. Failpoints exist
+//! only in builds with debug assertions.
 
-/// A point.
+/// A location at which the process can be made to crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Point {
-    /// A batch for the store is put together and not written.
+    /// A write batch has been assembled but not written.
     BeforeWrite,
-    /// A batch is written, and synced if it is to be; nobody has been told.
+    /// A batch has been written, and synced if required, but not acknowledged.
     Written,
-    /// A vote is durable, and not given.
+    /// A vote is durable but has not been sent.
     VoteWritten,
-    /// Entries are applied and answered; the store doesn't know it.
+    /// Entries have been applied and their responses sent, but the new state has not been written to the store.
     Answered,
-    /// The log's beginning is gone.
+    /// A prefix of the log has been purged.
     Purged,
-    /// A snapshot is whole and synced, and has not got its name.
+    /// A snapshot file is complete and synced but has not been renamed to its final name.
     SnapshotWritten,
-    /// It has its name; the directory is not synced.
+    /// A snapshot file has been renamed, but its directory has not been synced.
     SnapshotNamed,
-    /// A received snapshot is the current one; the state is the old one.
+    /// A received snapshot has become the current snapshot, but its state has not been installed.
     SnapshotAdopted,
-    /// The new state is written beside the old one, in part.
+    /// The snapshot's state is partly written, and the old state is still active.
     HalfInstalled,
-    /// The new state is in force; the old one is still there.
+    /// The snapshot's state is active, but the old state has not been deleted.
     Installed,
 }
 
 impl Point {
-    /// Every point.
+    /// All failpoints.
     pub const ALL: [Self; 10] = [
         Self::BeforeWrite,
         Self::Written,
@@ -43,7 +45,8 @@ impl Point {
     ];
 }
 
-/// What to set to die at a point when it is passed for the nth time, counted from 1.
+/// Returns the environment variable and value that make a process crash when it reaches `point` for the `nth` time,
+/// counting from 1.
 #[must_use]
 pub fn setting(point: Point, nth: u64) -> (&'static str, String) {
     (VARIABLE, format!("{point:?}:{nth}"))
@@ -51,12 +54,12 @@ pub fn setting(point: Point, nth: u64) -> (&'static str, String) {
 
 const VARIABLE: &str = "FAIRLEAD_CRASH";
 
-/// Comes to a point: nothing happens in a release.
+/// Marks a failpoint. Does nothing in release builds.
 #[cfg(not(debug_assertions))]
 #[inline]
 pub const fn pass(_: Point) {}
 
-/// Comes to a point.
+/// Marks a failpoint. Aborts the process if `FAIRLEAD_CRASH` selects this point and hit count.
 #[cfg(debug_assertions)]
 pub fn pass(point: Point) {
     use std::sync::OnceLock;
@@ -73,7 +76,7 @@ pub fn pass(point: Point) {
         && *chosen == point
         && PASSED.fetch_add(1, Ordering::Relaxed) + 1 == *nth
     {
-        // No unwinding, nothing is flushed, nobody is told.
+        // Abort without unwinding, flushing or notifying anything.
         std::process::abort();
     }
 }

@@ -1,16 +1,16 @@
-//! Serde glue of the generated types: Kubernetes' JSON habits (empty fields are absent, null means absent, a
-//! resourceVersion is a string of digits, a port is a number or a name).
+//! Serde support for the generated types, following Kubernetes' JSON conventions: empty fields are omitted, null means
+//! absent, a resourceVersion is a string of digits, and a port is a number or a name.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::v1::{IntOrString, int_or_string};
 
-/// True for a field's empty value, which Kubernetes leaves out.
+/// Returns whether a field has its default value, which Kubernetes omits.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Number that may arrive as a string of digits (`resourceVersion`), or any other value as it is.
+/// Deserializes a field, treating `null` as its default value.
 pub fn null_is_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -35,7 +35,7 @@ impl<T: Default + for<'de> Deserialize<'de>> Field for T {
     }
 }
 
-/// `resourceVersion` is a string in JSON.
+/// Serializes a revision as a string, which is the JSON type of `resourceVersion`.
 pub fn revision_as_string<S: Serializer>(revision: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(revision)
 }

@@ -1,7 +1,8 @@
-//! Fairlead's API and the pure model that servers, agents and the command line share.
+//! Fairlead's API definitions and the pure model shared by servers, agents and the CLI.
 //!
-//! Everything here is synchronous and free of IO, clocks and randomness, but for what connects (feature `rpc`), the only part
-//! that knows of tonic. What breaks promises on purpose (feature `mutants`), failpoints and simulations are no part of any release.
+//! The crate is synchronous and free of IO, clocks and randomness, except for the modules behind the `rpc` feature,
+//! which are the only ones that use tonic. Deliberately injected bugs (the `mutants` feature), failpoints and network
+//! simulation are not available in release builds.
 
 pub mod convert;
 pub mod digest;
@@ -29,16 +30,17 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/fairlead.v1.rs"));
 }
 
-/// What servers of one cluster say to each other and store (`fairlead.internal.v1`).
+/// Messages that the servers of one cluster exchange and store (`fairlead.internal.v1`).
 pub mod internal {
-    /// Version 1 of it.
+    /// Version 1 of the internal protocol.
     #[allow(missing_docs, clippy::all, clippy::pedantic)]
     pub mod v1 {
         include!(concat!(env!("OUT_DIR"), "/fairlead.internal.v1.rs"));
     }
 }
 
-/// Largest gRPC message between parts of a cluster, bytes, both ways. Requests of clients are bounded more closely.
+/// Maximum size in bytes of a gRPC message between cluster components, in either direction. Client requests have a
+/// lower limit.
 pub const MAX_MESSAGE: usize = 64 * 1024 * 1024;
 
 /// The encoded `FileDescriptorSet` of every .proto file, for gRPC reflection.

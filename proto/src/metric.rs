@@ -1,48 +1,48 @@
-//! What is said of a metric: its fixed name and its help. Each process has one table of them.
+//! Static metric descriptions: name, type and help text. Each process has one table of them.
 
-/// Kinds of Prometheus.
+/// A Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MetricKind {
-    /// Only rises.
+    /// A value that only increases.
     Counter,
-    /// Any value.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Counted in buckets.
+    /// Observations counted in buckets.
     Histogram,
 }
 
-/// A metric.
+/// The description of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metric {
-    /// Its name, with its base unit.
+    /// The metric's name, including its base unit.
     pub name: &'static str,
-    /// What kind it is of.
+    /// The metric's type.
     pub kind: MetricKind,
-    /// A sentence.
+    /// The HELP text, one sentence.
     pub help: &'static str,
-    /// Its series have labels, so that none is there before something is counted.
+    /// Whether the metric has labels. If so, it has no series until a value is recorded.
     pub labelled: bool,
 }
 
-/// A counter.
+/// Describes a counter without labels.
 #[must_use]
 pub const fn counter(name: &'static str, help: &'static str) -> Metric {
     Metric { name, kind: MetricKind::Counter, help, labelled: false }
 }
 
-/// A counter for each of several things.
+/// Describes a counter with labels.
 #[must_use]
 pub const fn counters(name: &'static str, help: &'static str) -> Metric {
     Metric { name, kind: MetricKind::Counter, help, labelled: true }
 }
 
-/// A gauge.
+/// Describes a gauge.
 #[must_use]
 pub const fn gauge(name: &'static str, help: &'static str) -> Metric {
     Metric { name, kind: MetricKind::Gauge, help, labelled: false }
 }
 
-/// A histogram.
+/// Describes a histogram.
 #[must_use]
 pub const fn histogram(name: &'static str, help: &'static str) -> Metric {
     Metric { name, kind: MetricKind::Histogram, help, labelled: false }

@@ -1,72 +1,73 @@
-//! Deliberately broken behaviours, each a mistake that somebody has made: the consistency tests must find every one. They
-//! are there with the feature `mutants` only, which no release can have; `FAIRLEAD_MUTANT` switches one of them on.
+//! Deliberately injected bugs, modelled on real mistakes, that the consistency tests must detect.
+//!
+//! They exist only with the `mutants` feature, which release builds reject. `FAIRLEAD_MUTANT` selects one by name.
 
 #[cfg(all(feature = "mutants", not(debug_assertions)))]
-compile_error!("the feature `mutants` breaks promises on purpose: it can't be part of a release");
+compile_error!("the `mutants` feature injects bugs and must not be enabled in a release build");
 
-/// A broken behaviour.
+/// A deliberately injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "mutants"), allow(dead_code, reason = "named where they would be"))]
+#[cfg_attr(not(feature = "mutants"), allow(dead_code, reason = "call sites name the variants even without the feature"))]
 pub enum Mutant {
-    /// Reads don't ask the leader.
+    /// Reads skip ReadIndex.
     StaleRead,
-    /// Lists don't ask the leader.
+    /// Lists skip ReadIndex.
     StaleList,
-    /// A watch begins with what its server happens to have.
+    /// A watch starts from its server's local state, without ReadIndex.
     StaleWatchStart,
-    /// A read waits for the index and not for its application.
+    /// A read obtains a read index but does not wait until it is applied.
     ReadBeforeApply,
-    /// A reader joins a round that began before it came.
+    /// A read joins a ReadIndex round that started before the read arrived.
     LateRound,
-    /// A list is put together from two states.
+    /// A list combines objects from two revisions.
     TornList,
-    /// A request id means nothing.
+    /// Request IDs are ignored.
     NoDedupe,
-    /// A write whose outcome is unknown is proposed anew, without its request id.
+    /// A write with an unknown outcome is proposed again without its request ID.
     RetryAsNew,
-    /// An unknown outcome is told as a refusal.
+    /// An unknown outcome is reported as a rejection.
     UnknownAsRefused,
     /// Entries are acknowledged before they are written.
     AckBeforeWrite,
-    /// Nothing is synced.
+    /// Writes are not synced to disk.
     NoSync,
-    /// A restarted leader leads on in its term.
+    /// A restarted leader resumes leadership in the same term.
     LeaderRestore,
-    /// A write doesn't look at the revision that it names.
+    /// A write ignores its revision precondition.
     BlindCas,
-    /// Some removals are acknowledged and not made.
+    /// Some deletes are acknowledged but not executed.
     SilentDelete,
-    /// Addresses in use stay in the pool.
+    /// Allocated addresses are not marked as used.
     AddressTwice,
-    /// Ports in use are not known after a restart.
+    /// Allocated ports are not restored after a restart.
     PortsNotLoaded,
-    /// An applied entry takes its time from the member's clock.
+    /// Apply uses the member's clock instead of the entry's timestamp.
     ClockInApply,
-    /// A resumed watch leaves out its first event.
+    /// A resumed watch skips its first event.
     WatchResumesLate,
     /// A resumed watch repeats the last event.
     WatchRepeats,
-    /// A bookmark comes before the events that it covers.
+    /// A bookmark is sent before the events that it covers.
     EarlyBookmark,
-    /// Watchers are not told of removals.
+    /// Watches omit delete events.
     WatchForgetsDeletes,
-    /// DNS answers from what its server happens to have.
+    /// DNS answers from its server's local state, without ReadIndex.
     DnsFromMemory,
-    /// DNS doesn't say that an answer is stale.
+    /// DNS does not mark stale answers.
     DnsUnmarked,
-    /// A new leader takes nodes for dead that it has not heard yet.
+    /// A new leader expires nodes without giving them a new grace period.
     NoFreshGrace,
     /// The pods of a dead node stay in the endpoints.
     DeadNodeServes,
     /// Nodes that lag count as programmed.
     ProgrammedTooSoon,
-    /// An agent begins by removing its rules.
+    /// An agent removes its rules at startup.
     FlushOnStart,
     /// An agent that loses its server removes its rules.
     FlushOnDisconnect,
 }
 
-/// Whether a behaviour is switched on: never, without the feature.
+/// Returns whether a mutant is enabled. Always false without the `mutants` feature.
 #[cfg(not(feature = "mutants"))]
 #[must_use]
 #[inline]
@@ -74,7 +75,7 @@ pub const fn is_on(_: Mutant) -> bool {
     false
 }
 
-/// Whether a behaviour is switched on.
+/// Returns whether `FAIRLEAD_MUTANT` selects `mutant`.
 #[cfg(feature = "mutants")]
 #[must_use]
 pub fn is_on(mutant: Mutant) -> bool {
@@ -83,7 +84,8 @@ pub fn is_on(mutant: Mutant) -> bool {
     *chosen == format!("{mutant:?}")
 }
 
-/// The member's own clock, milliseconds: only a mutant may use it where this is called.
+/// Returns the local clock in milliseconds since the epoch, for [`Mutant::ClockInApply`]. Correct code must not read
+/// the clock in apply.
 #[cfg(feature = "mutants")]
 #[must_use]
 pub fn clock_ms() -> u64 {
@@ -91,19 +93,19 @@ pub fn clock_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(0)
 }
 
-/// The member's own clock: there is none without the feature.
+/// Returns 0, because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 #[must_use]
 pub const fn clock_ms() -> u64 {
     0
 }
 
-/// A mutant's: removes this host's rules.
+/// Deletes this host's nftables table, for [`Mutant::FlushOnStart`] and [`Mutant::FlushOnDisconnect`].
 #[cfg(feature = "mutants")]
 pub fn flush() {
     let _ = std::process::Command::new("nft").args(["delete", "table", "ip", "fairlead"]).status();
 }
 
-/// There is nothing to do without the feature.
+/// Does nothing, because the `mutants` feature is disabled.
 #[cfg(not(feature = "mutants"))]
 pub const fn flush() {}

@@ -1,5 +1,5 @@
-//! A network in the place of the system's, so that servers, agents and clients run on one thread and one clock
-//! (`jepsen/src/simulation`). Only builds with debug assertions can have one, so no release has.
+//! Hooks for replacing the operating system's network with a simulated one, so that servers, agents and clients can run
+//! on one thread with one clock (`jepsen/src/simulation`). Available only in builds with debug assertions.
 
 use std::future::Future;
 use std::io;
@@ -9,23 +9,23 @@ use std::sync::OnceLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
-/// One connection.
+/// A bidirectional byte stream: one connection.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// What is waited for.
+/// A boxed future that resolves to an IO result.
 pub type Opening<'a, T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send + 'a>>;
 
-/// A port that is listened on.
+/// A simulated TCP listener.
 pub trait Port: Send + Sync {
-    /// The next connection, and whose it is.
+    /// Accepts the next connection and returns it with the peer's address.
     fn accept(&self) -> Opening<'_, (Box<dyn Duplex>, SocketAddr)>;
-    /// Where it is.
+    /// Returns the local address.
     fn address(&self) -> SocketAddr;
 }
 
-/// A network, as the host sees it on which it is asked.
+/// A simulated network, as seen from the calling host.
 pub trait Network: Send + Sync {
     /// Listens on a port.
     fn listen(&self, address: SocketAddr) -> Opening<'_, Box<dyn Port>>;
@@ -35,24 +35,24 @@ pub trait Network: Send + Sync {
 
 static NETWORK: OnceLock<Box<dyn Network>> = OnceLock::new();
 
-/// From now on this process simulates.
+/// Installs `network` for the rest of the process's lifetime. Later calls have no effect.
 pub fn begin(network: impl Network + 'static) {
     let _ = NETWORK.set(Box::new(network));
 }
 
-/// The simulated network, if there is one.
+/// Returns the simulated network, if one is installed.
 #[must_use]
 pub fn network() -> Option<&'static dyn Network> {
     if cfg!(debug_assertions) { NETWORK.get().map(|network| &**network) } else { None }
 }
 
-/// Does what may take long, or wait for the disk, beside the runtime's own threads: as `spawn_blocking`. A simulation has one
-/// thread, and does it in its turn.
+/// Runs blocking or long-running work on tokio's blocking pool. A simulation is single-threaded, so there the work runs
+/// as an ordinary task.
 pub fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     if is_on() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 
-/// This process simulates: what it does has to be the same every time.
+/// Returns whether this process is running a simulation, in which case it must behave deterministically.
 #[must_use]
 pub fn is_on() -> bool {
     network().is_some()

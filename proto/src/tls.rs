@@ -1,7 +1,7 @@
-//! TLS as every part of Fairlead speaks it: 1.3, our own CAs, certificates on both sides.
+//! TLS configuration shared by all Fairlead components: TLS 1.3, the cluster's own CAs and mutual authentication.
 //!
-//! Servers are known by the name [`SERVER_NAME`] in their certificates and not by their addresses: only a CA of the
-//! cluster gives that name away, and only to servers, so addresses may change and load balancers may stand between.
+//! Clients verify servers by the name [`SERVER_NAME`], not by address. A cluster's CAs issue that name only to servers,
+//! so addresses can change and load balancers can sit in front of the servers.
 
 use crate::simulation::{self, Duplex, Network};
 use crate::token::{JoinToken, hex};
@@ -25,41 +25,41 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// What every server's certificate names, beside its addresses.
+/// The DNS name in every server's certificate, in addition to its addresses.
 pub const SERVER_NAME: &str = "server.fairlead.internal";
-/// Time for one TLS handshake.
+/// Timeout for one TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
 
-/// Why TLS can't be set up.
+/// An error from setting up TLS.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// Not PEM, or not of what it should be.
-    #[error("{what} can't be read: {why}")]
+    /// The input is not valid PEM of the expected type.
+    #[error("failed to parse {what}: {why}")]
     Pem {
-        /// Which.
+        /// The item that was being parsed, such as "the CA".
         what: &'static str,
-        /// The parser's word.
+        /// The parser's error message.
         why: String,
     },
-    /// Key and certificate don't belong together, or an algorithm is not spoken.
+    /// The key does not match the certificate, or an algorithm is unsupported.
     #[error("{0}")]
     Rustls(#[from] rustls::Error),
-    /// A verifier can't be made of these CAs.
-    #[error("the CA certificates can't be used: {0}")]
+    /// A certificate verifier could not be built from the CAs.
+    #[error("invalid CA certificates: {0}")]
     Verifier(String),
-    /// A request for a certificate can't be made.
-    #[error("no key or certificate request can be made: {0}")]
+    /// A key or certificate signing request could not be generated.
+    #[error("failed to generate a key or certificate signing request: {0}")]
     Request(#[from] rcgen::Error),
 }
 
-/// Who somebody is and whom it trusts, as PEM.
+/// A TLS identity and its trusted CAs, in PEM format.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// CAs that the other side's certificate must come from.
+    /// The CAs that are trusted to sign the peer's certificate.
     pub ca: String,
-    /// Own certificate, and what leads from it to a CA; empty = none.
+    /// The certificate followed by its chain; empty for no client certificate.
     pub certificate: String,
-    /// Its private key.
+    /// The certificate's private key.
     pub key: String,
 }
 
@@ -69,38 +69,38 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// The one set of algorithms.
+/// Returns the crypto provider used for all connections.
 #[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// Certificates of PEM text.
+/// Parses the certificates in `pem`. `what` names the input in errors.
 ///
 /// # Errors
-/// [`TlsError::Pem`], also for none at all.
+/// Returns [`TlsError::Pem`] if `pem` is malformed or contains no certificate.
 pub fn certificates(pem: &str, what: &'static str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     let found = found.map_err(|error| TlsError::Pem { what, why: error.to_string() })?;
     if found.is_empty() {
-        return Err(TlsError::Pem { what, why: "there is no certificate in it".into() });
+        return Err(TlsError::Pem { what, why: "no PEM certificate found".into() });
     }
     Ok(found)
 }
 
-/// The private key of PEM text.
+/// Parses the private key in `pem`.
 ///
 /// # Errors
-/// [`TlsError::Pem`].
+/// Returns [`TlsError::Pem`] if `pem` is malformed or contains no private key.
 pub fn private_key(pem: &str) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes())
         .map_err(|error| TlsError::Pem { what: "the private key", why: error.to_string() })
 }
 
-/// CAs of PEM text.
+/// Builds a root store from the CA certificates in `pem`.
 ///
 /// # Errors
-/// [`TlsError`].
+/// Returns [`TlsError`] if `pem` contains no certificate or an invalid one.
 pub fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(pem, "the CA")? {
@@ -109,10 +109,10 @@ pub fn roots(pem: &str) -> Result<Arc<RootCertStore>, TlsError> {
     Ok(Arc::new(roots))
 }
 
-/// How a client with these credentials speaks.
+/// Builds a client configuration from `credentials`.
 ///
 /// # Errors
-/// [`TlsError`].
+/// Returns [`TlsError`] if the CA, certificate or key is invalid.
 pub fn client_config(credentials: &Credentials) -> Result<ClientConfig, TlsError> {
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
     let builder = builder.with_root_certificates(roots(&credentials.ca)?);
@@ -126,10 +126,11 @@ pub fn client_config(credentials: &Credentials) -> Result<ClientConfig, TlsError
     Ok(config)
 }
 
-/// How one speaks who has nothing but a token: whatever CA the server shows must be the token's.
+/// Builds a client configuration for a caller that has only a join token. The server must present the CA whose hash is
+/// in the token.
 ///
 /// # Errors
-/// [`TlsError`].
+/// Returns [`TlsError::Rustls`] if the crypto provider does not support TLS 1.3.
 pub fn pinned_config(token: &JoinToken) -> Result<ClientConfig, TlsError> {
     let verifier = Arc::new(Pinned { ca_sha256: token.ca_sha256, provider: provider() });
     let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&rustls::version::TLS13])?;
@@ -138,13 +139,13 @@ pub fn pinned_config(token: &JoinToken) -> Result<ClientConfig, TlsError> {
     Ok(config)
 }
 
-/// SHA-256 of a certificate.
+/// Returns the SHA-256 hash of a DER certificate.
 #[must_use]
 pub fn sha256(certificate: &CertificateDer<'_>) -> [u8; 32] {
     Sha256::digest(certificate.as_ref()).into()
 }
 
-/// Trusts the one CA whose hash it knows, if the server's chain holds it, and verifies the chain against that.
+/// Finds the CA with the pinned hash in the server's chain and verifies the chain against that CA alone.
 #[derive(Debug)]
 struct Pinned {
     ca_sha256: [u8; 32],
@@ -162,7 +163,9 @@ impl ServerCertVerifier for Pinned {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let shown = intermediates.iter().find(|one| sha256(one) == self.ca_sha256).ok_or_else(|| {
             rustls::Error::General(format!(
-                "the server's CA is not the token's ({}…): it is another cluster, another port than its --listen-grpc, or somebody stands between; nothing was sent to it",
+                "the server's CA does not match the token ({}…), so nothing was sent to it; check that the \
+                     address is the --listen-grpc port of the right cluster and that the connection is not being \
+                     intercepted",
                 &hex(&self.ca_sha256)[..12]
             ))
         })?;
@@ -180,7 +183,7 @@ impl ServerCertVerifier for Pinned {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken".into()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".into()))
     }
 
     fn verify_tls13_signature(
@@ -197,32 +200,32 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-/// How connections are made. Cheap to clone; credentials renewed in one clone are used by all, from their next
-/// connection on.
+/// Opens gRPC connections, with or without TLS. Cheap to clone. Clones share their TLS configuration, so renewed
+/// credentials apply to every later connection.
 #[derive(Clone, Debug, Default)]
 pub struct Transport(Option<Arc<RwLock<Arc<ClientConfig>>>>);
 
 impl Transport {
-    /// Without TLS.
+    /// Creates a plaintext transport.
     #[must_use]
     pub fn plain() -> Self {
         Self(None)
     }
 
-    /// With TLS.
+    /// Creates a TLS transport.
     #[must_use]
     pub fn tls(config: ClientConfig) -> Self {
         Self(Some(Arc::new(RwLock::new(Arc::new(config)))))
     }
 
-    /// Renewed credentials. Without TLS nothing happens.
+    /// Replaces the TLS configuration for later connections. Does nothing on a plaintext transport.
     pub fn renew(&self, config: ClientConfig) {
         if let Some(held) = &self.0 {
             *held.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
         }
     }
 
-    /// It speaks TLS.
+    /// Returns whether this transport uses TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {
         self.0.is_some()
@@ -233,10 +236,10 @@ impl Transport {
         Some(held.read().unwrap_or_else(PoisonError::into_inner).clone())
     }
 
-    /// Connects to `address` (host:port), where the other side must be `name`.
+    /// Connects to `endpoint`. With TLS, the server's certificate must be valid for `name`.
     ///
     /// # Errors
-    /// tonic's; the innermost source says why.
+    /// Returns tonic's transport error, whose innermost source is the root cause.
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.0, simulation::network()) {
             (None, None) => endpoint.connect().await,
@@ -245,7 +248,7 @@ impl Transport {
         }
     }
 
-    /// The same at the first use, and again whenever the connection is lost.
+    /// Like [`Self::connect`], but connects on first use and reconnects whenever the connection is lost.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
         match (&self.0, simulation::network()) {
@@ -269,13 +272,13 @@ impl Transport {
         tower::service_fn(move |uri: http::Uri| {
             let (transport, name) = (transport.clone(), name.clone());
             async move {
-                let config = transport.config().ok_or_else(|| std::io::Error::other("no TLS"))?;
+                let config = transport.config().ok_or_else(|| std::io::Error::other("TLS is not configured"))?;
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
                 let tcp = TcpStream::connect((host, uri.port_u16().unwrap_or(7400))).await?;
                 tcp.set_nodelay(true)?;
                 let name = ServerName::try_from(name).map_err(std::io::Error::other)?;
                 let handshake = TlsConnector::from(config).connect(name, tcp);
-                let late = |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "no TLS handshake within 5 s");
+                let late = |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out after 5 s");
                 let stream = tokio::time::timeout(HANDSHAKE, handshake).await.map_err(late)??;
                 Ok(TokioIo::new(stream))
             }
@@ -298,10 +301,10 @@ fn simulated(
     })
 }
 
-/// Connects to host:port by TCP and hangs up: whether anybody listens there.
+/// Checks that `address` (host:port) accepts TCP connections by opening one and closing it.
 ///
 /// # Errors
-/// The system's.
+/// Returns the connection error.
 pub async fn knock(address: &str) -> io::Result<()> {
     let Some(network) = simulation::network() else {
         return TcpStream::connect(address).await.map(drop);
@@ -310,10 +313,11 @@ pub async fn knock(address: &str) -> io::Result<()> {
     network.connect(host.to_owned(), port.parse().map_err(io::Error::other)?).await.map(drop)
 }
 
-/// A new private key and a request for its certificate; the CA decides what it will say. Both as PEM.
+/// Generates a private key and a certificate signing request for `names`, and returns both as PEM, in that order. The
+/// CA decides what the certificate contains.
 ///
 /// # Errors
-/// [`TlsError::Request`].
+/// Returns [`TlsError::Request`] if a name is invalid or key generation fails.
 pub fn certificate_request(names: &[String]) -> Result<(String, String), TlsError> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new(names)?;
@@ -322,13 +326,13 @@ pub fn certificate_request(names: &[String]) -> Result<(String, String), TlsErro
     Ok((key.serialize_pem(), request))
 }
 
-/// Two thirds of a certificate's life are over, or it can't be read.
+/// Returns whether two thirds of a certificate's validity period have passed, or the certificate cannot be parsed.
 #[must_use]
 pub fn is_due(certificate: &str, now_s: i64) -> bool {
     life(certificate).is_none_or(|(from, to)| now_s.saturating_sub(from) >= to.saturating_sub(from) / 3 * 2)
 }
 
-/// When a certificate's life ends, seconds since the epoch; `None` = it can't be read.
+/// Returns a certificate's expiry in seconds since the epoch, or `None` if it cannot be parsed.
 #[must_use]
 pub fn not_after(certificate: &str) -> Option<i64> {
     life(certificate).map(|(_, to)| to)
@@ -340,10 +344,10 @@ fn life(certificate: &str) -> Option<(i64, i64)> {
     Some((parsed.validity().not_before.timestamp(), parsed.validity().not_after.timestamp()))
 }
 
-/// Writes a file for its owner only, synced, whole or not at all.
+/// Atomically and durably writes a file that only its owner can access.
 ///
 /// # Errors
-/// With its path.
+/// Returns the IO error, with `path` in its message.
 pub fn write_private(path: &Path, text: &str) -> io::Result<()> {
     let mut staged = path.as_os_str().to_owned();
     staged.push(".new");

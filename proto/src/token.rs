@@ -1,8 +1,8 @@
-//! Tokens, hex after a prefix by which secret scanners know them. Pure.
+//! Token formats. Tokens consist of hex digits after a prefix that secret scanners can recognize.
 //!
-//! Join tokens are `fl1.<SHA-256 of the CA's certificate>.<id>.<secret>`: whoever joins checks the CA by the first part before
-//! it sends the second. Users' bearer tokens are `flu1.<id>.<secret>`: what sends one knows the CA already. The cluster keeps
-//! the id and a hash of the secret: nobody can read a token out of it.
+//! A join token is `fl1.<SHA-256 of the CA certificate>.<id>.<secret>`. The joining host verifies the CA against the
+//! hash before it sends the ID and secret. A user's bearer token is `flu1.<id>.<secret>`, because its client already
+//! knows the CA. The cluster stores only the ID and a hash of the secret, so tokens cannot be recovered from its state.
 
 use sha2::{Digest as _, Sha256};
 use std::fmt;
@@ -10,44 +10,45 @@ use std::str::FromStr;
 
 const PREFIX: &str = "fl1";
 const USER_PREFIX: &str = "flu1";
-/// Hex digits of an id.
+/// Number of hex digits in a token ID.
 pub const ID_DIGITS: usize = 10;
-/// Hex digits of a secret: 128 bits.
+/// Number of hex digits in a secret (128 bits).
 pub const SECRET_DIGITS: usize = 32;
 
-/// A join token.
+/// A token that a new agent or server exchanges for a certificate.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// SHA-256 of the DER certificate of the CA that the servers' certificates come from.
+    /// SHA-256 of the DER certificate of the CA that signs the servers' certificates.
     pub ca_sha256: [u8; 32],
-    /// Names it among the cluster's tokens; no secret.
+    /// Identifies the token within the cluster. Not secret.
     pub id: String,
     /// The secret.
     pub secret: String,
 }
 
-/// Why a text is no token. It never says the text: it may be secret.
+/// The error for a malformed join token. It omits the input, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is no join token: one looks like fl1.<64 hex digits>.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, as `fairlead token create` prints it"
+    "invalid join token: expected fl1.<64 hex digits>.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, \
+         as printed by `fairlead token create`"
 )]
 pub struct NoToken;
 
 impl JoinToken {
-    /// Hash of a secret, as the cluster keeps it. The secret has 128 random bits: no salt or stretching is needed.
+    /// Returns the hash that the cluster stores. The secret has 128 random bits, so it needs no salt or key stretching.
     #[must_use]
     pub fn hash(id: &str, secret: &str) -> [u8; 32] {
         Sha256::digest(format!("fairlead join token {id}.{secret}")).into()
     }
 
-    /// Whether a secret has this hash, in a time that doesn't depend on where they differ.
+    /// Checks in constant time whether the ID and secret have the given hash.
     #[must_use]
     pub fn matches(id: &str, secret: &str, hash: &[u8]) -> bool {
         is_same(&Self::hash(id, secret), hash)
     }
 }
 
-/// Whether two hashes are the same, in a time that doesn't depend on where they differ.
+/// Compares two hashes in constant time.
 fn is_same(own: &[u8; 32], hash: &[u8]) -> bool {
     own.len() == hash.len() && own.iter().zip(hash).fold(0, |sum, (one, other)| sum | (one ^ other)) == 0
 }
@@ -86,27 +87,29 @@ impl FromStr for JoinToken {
 /// A user's bearer token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct UserToken {
-    /// Names it among the cluster's tokens; no secret.
+    /// Identifies the token within the cluster. Not secret.
     pub id: String,
     /// The secret.
     pub secret: String,
 }
 
-/// Why a text is no user's token. It never says the text: it may be secret.
+/// The error for a malformed user token. It omits the input, which may be secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is no user's token: one looks like flu1.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, as `fairlead user token create` prints it"
+    "invalid user token: expected flu1.<{ID_DIGITS} hex digits>.<{SECRET_DIGITS} hex digits>, as printed by \
+         `fairlead user token create`"
 )]
 pub struct NoUserToken;
 
 impl UserToken {
-    /// Hash of a secret, as the cluster keeps it; of no use for a join token.
+    /// Returns the hash that the cluster stores. It differs from the hash of a [`JoinToken`] with the same ID and
+    /// secret.
     #[must_use]
     pub fn hash(&self) -> [u8; 32] {
         Sha256::digest(format!("fairlead user token {}.{}", self.id, self.secret)).into()
     }
 
-    /// Whether its secret has this hash, in a time that doesn't depend on where they differ.
+    /// Checks in constant time whether this token has the given hash.
     #[must_use]
     pub fn matches(&self, hash: &[u8]) -> bool {
         is_same(&self.hash(), hash)
@@ -140,13 +143,13 @@ impl FromStr for UserToken {
     }
 }
 
-/// Whether a text is so many lower-case hex digits.
+/// Returns whether `text` consists of exactly `digits` lowercase hex digits.
 #[must_use]
 pub fn is_hex(text: &str, digits: usize) -> bool {
     text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-/// Lower-case hex digits.
+/// Encodes `bytes` as lowercase hex.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     use fmt::Write as _;
@@ -161,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_what_it_says_and_hides_its_secret() {
+    fn join_token_round_trips_and_hides_secret() {
         let token = JoinToken { ca_sha256: [0xab; 32], id: "0123456789".into(), secret: "0f".repeat(16) };
         let text = token.to_string();
         assert_eq!(text.parse::<JoinToken>(), Ok(token.clone()));
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_refused_without_being_repeated() {
+    fn rejects_malformed_join_token_without_echoing_it() {
         let good = JoinToken { ca_sha256: [1; 32], id: "0123456789".into(), secret: "0f".repeat(16) }.to_string();
         let upper = good.to_uppercase();
         let longer = format!("{good}0");
@@ -187,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_users_token_is_another_one_than_a_nodes() {
+    fn user_token_round_trips_and_differs_from_join_token() {
         let token = UserToken { id: "0123456789".into(), secret: "0f".repeat(16) };
         let text = token.to_string();
         assert_eq!(text, "flu1.0123456789.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f");

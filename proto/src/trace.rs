@@ -1,7 +1,9 @@
-//! One trace over processes: who asks passes W3C's `traceparent` on, in a call's metadata, a log entry or a delta.
+//! Distributed tracing. Callers propagate the W3C `traceparent` in gRPC metadata, log entries and deltas.
 //!
-//! Off until [`switch_on`], and then free: no span is made, nothing is sent. Spans have the target [`TARGET`], which logs
-//! leave out; what they are exported to is the binary's business. INVARIANT: a context that can't be read is none.
+//! Until [`enable`] is called, no spans are created and no context is sent. Spans use the target [`TARGET`], which is
+//! excluded from logs; the binary chooses the exporter.
+//!
+//! Invariant: a malformed context is treated as absent.
 
 use opentelemetry::Context;
 use opentelemetry::trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState};
@@ -13,26 +15,26 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
 /// Target of every span that is exported.
 pub const TARGET: &str = "fairlead::trace";
-/// The header of a call.
+/// The gRPC metadata key that carries the trace context.
 pub const HEADER: &str = "traceparent";
-/// Contexts that one delta carries: of more changes, the newest.
+/// Maximum number of trace contexts in one delta. The newest ones are kept.
 pub const MOST: usize = 4;
 
 static ON: AtomicBool = AtomicBool::new(false);
 
-/// From now on spans are made: somebody exports them.
+/// Enables span creation. Call this once an exporter is installed.
 pub fn switch_on() {
     ON.store(true, Ordering::Relaxed);
 }
 
-/// Whether spans are made at all.
+/// Returns whether tracing is enabled.
 #[must_use]
 pub fn is_on() -> bool {
     ON.load(Ordering::Relaxed)
 }
 
-/// A span's context, also of one that the sampler left out: whoever comes after shall leave it out too. `None`: tracing
-/// is off, or it is no span of ours.
+/// Returns a span's `traceparent`, or `None` if tracing is disabled or the span's target is not [`TARGET`]. Unsampled
+/// spans have one too, so that downstream processes make the same sampling decision.
 #[must_use]
 pub fn context(span: &Span) -> Option<String> {
     if !is_on() || span.metadata().is_none_or(|metadata| metadata.target() != TARGET) {
@@ -43,46 +45,46 @@ pub fn context(span: &Span) -> Option<String> {
     found.is_valid().then(|| render(&found))
 }
 
-/// A span's context to be stored; empty if it isn't sampled.
+/// Returns a span's `traceparent` for storage, or an empty string if the span is not sampled.
 #[must_use]
 pub fn sampled(span: &Span) -> String {
     context(span).filter(|text| text.ends_with("01")).unwrap_or_default()
 }
 
-/// True if what runs now belongs to a traced call.
+/// Returns whether the current span is part of a traced call.
 #[must_use]
 pub fn is_within() -> bool {
     is_on() && context(&Span::current()).is_some()
 }
 
-/// Makes a span the child of a context from elsewhere.
+/// Makes `span` a child of the remote context `traceparent`, and returns it.
 #[must_use]
 pub fn child(span: Span, traceparent: &str) -> Span {
     if let Some(parent) = parse(traceparent) {
-        // It fails for a span that is switched off only, which has no parent to lose.
+        // This fails only for a disabled span, which needs no parent.
         let _ = span.set_parent(Context::new().with_remote_span_context(parent));
     }
     span
 }
 
-/// Adds the current span's context to a call's metadata.
+/// Adds the current span's `traceparent` to a call's metadata.
 pub fn carry(metadata: &mut MetadataMap) {
     if let Some(value) = context(&Span::current()).and_then(|text| text.parse().ok()) {
         metadata.insert(HEADER, value);
     }
 }
 
-/// [`carry`], as an interceptor of clients.
+/// A tonic client interceptor that calls [`inject`].
 ///
 /// # Errors
-/// None.
-#[allow(clippy::result_large_err, reason = "the type of interceptors")]
+/// Never fails.
+#[allow(clippy::result_large_err, reason = "tonic's interceptor signature")]
 pub fn intercept(mut request: Request<()>) -> Result<Request<()>, Status> {
     carry(request.metadata_mut());
     Ok(request)
 }
 
-/// An interceptor's type.
+/// The function pointer type of [`intercept`].
 pub type Intercept = fn(Request<()>) -> Result<Request<()>, Status>;
 
 fn render(context: &SpanContext) -> String {
@@ -90,7 +92,8 @@ fn render(context: &SpanContext) -> String {
     format!("00-{:032x}-{:016x}-{:02x}", context.trace_id(), context.span_id(), flags)
 }
 
-/// Reads a `traceparent` (W3C Trace Context, 3.2): version 00, or a later one's first four fields.
+/// Parses a `traceparent` (W3C Trace Context, section 3.2). Accepts version 00 and the first four fields of later
+/// versions.
 #[must_use]
 pub fn parse(text: &str) -> Option<SpanContext> {
     let mut fields = text.split('-');
@@ -115,7 +118,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn what_is_no_context_is_none() {
+    fn rejects_malformed_traceparent() {
         let good = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         assert_eq!(parse(good).map(|context| render(&context)).as_deref(), Some(good));
         let later = "cc-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-03-more";
@@ -136,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn off_nothing_is_sent() {
+    fn sends_nothing_when_disabled() {
         let mut request = Request::new(());
         carry(request.metadata_mut());
         assert!(request.metadata().is_empty() && !is_within());
@@ -145,14 +148,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_context_is_read_as_it_was_written(trace in 1_u128.., span in 1_u64.., sampled in any::<bool>()) {
+        fn traceparent_round_trips(trace in 1_u128.., span in 1_u64.., sampled in any::<bool>()) {
             let flags = if sampled { TraceFlags::SAMPLED } else { TraceFlags::NOT_SAMPLED };
             let context = SpanContext::new(trace.into(), span.into(), flags, true, TraceState::NONE);
             prop_assert_eq!(parse(&render(&context)), Some(context));
         }
 
         #[test]
-        fn no_text_makes_it_fail(text in ".{0,80}") {
+        fn parse_never_panics(text in ".{0,80}") {
             let _ = parse(&text);
         }
     }

@@ -1,14 +1,15 @@
-//! What one node knows: services, their endpoints, its own pods, the other nodes.
+//! A node's view of the cluster: Services, their endpoints, the node's own pods and all nodes.
 //!
-//! Law: `fold(full(r), deltas r→n) == full(n)`, for any cut and any coalescing. `fold` is total: a delta that doesn't
-//! fit says so and the view asks for a full one. Cost of a fold is O(delta), the digest's included.
+//! Invariant: folding the deltas from revision r to n into the full view at r yields the full view at n, however the
+//! deltas are split or coalesced. [`NodeView::fold`] accepts any input: it returns an error for a delta that does not
+//! apply, and the agent then requests a full view. A fold costs O(delta), including the digest update.
 
 use crate::digest::SetDigest;
 use crate::v1::{Endpoint, EndpointRef, NodeDelta, NodeItem, Pod, ServiceEndpoints, ServiceItem};
 use prost::Message as _;
 use std::collections::BTreeMap;
 
-/// "namespace/name" of a service or a pod, split.
+/// The namespace and name of a Service or Pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespacedName {
     /// Namespace.
@@ -18,7 +19,7 @@ pub struct NamespacedName {
 }
 
 impl NamespacedName {
-    /// Makes one of its parts.
+    /// Creates a name from its parts.
     pub fn new(namespace: impl Into<String>, name: impl Into<String>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
@@ -40,8 +41,8 @@ impl std::fmt::Display for NamespacedName {
 /// Identity of an endpoint within its service: address, then pod name.
 pub type EndpointId = (String, String);
 
-/// A service and its endpoints. Both are kept encoded, at a fifth of their size: a node keeps those of all services, and
-/// looks at few.
+/// A Service and its endpoints. Both are stored encoded, at about a fifth of their decoded size, because a node holds
+/// every Service but reads few of them at a time.
 #[derive(Clone, Default, PartialEq)]
 pub struct ServiceView {
     item: Box<[u8]>,
@@ -50,16 +51,16 @@ pub struct ServiceView {
 }
 
 impl ServiceView {
-    /// Makes one.
+    /// Creates a view of `item` with the given endpoints.
     #[must_use]
     pub fn new(item: &ServiceItem, endpoints: EndpointList) -> Self {
         Self { item: item.encode_to_vec().into_boxed_slice(), endpoints }
     }
 
-    /// The service's rules-relevant fields.
+    /// Decodes the Service's fields.
     #[must_use]
     pub fn item(&self) -> ServiceItem {
-        // INVARIANT: what is encoded here was a service.
+        // INVARIANT: `self.item` is always an encoded `ServiceItem`.
         ServiceItem::decode(&*self.item).unwrap_or_default()
     }
 }
@@ -70,35 +71,35 @@ impl std::fmt::Debug for ServiceView {
     }
 }
 
-/// Endpoints in the order of their identity.
+/// A list of encoded endpoints, sorted by [`EndpointId`].
 #[derive(Clone, Default, PartialEq)]
 pub struct EndpointList(Vec<Box<[u8]>>);
 
 impl EndpointList {
-    /// Every endpoint.
+    /// Iterates over the endpoints in order, decoding each.
     pub fn values(&self) -> impl Iterator<Item = Endpoint> {
         self.0.iter().map(|encoded| decoded(encoded))
     }
 
-    /// How many there are.
+    /// Returns the number of endpoints.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// There is none.
+    /// Returns whether the list is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// One of them.
+    /// Returns the endpoint with the given ID.
     #[must_use]
     pub fn get(&self, id: &EndpointId) -> Option<Endpoint> {
         self.find(id).ok().map(|at| decoded(&self.0[at]))
     }
 
-    /// Puts one in; the answer is what it replaces.
+    /// Inserts an endpoint and returns the one that it replaces, if any.
     pub fn insert(&mut self, endpoint: &Endpoint) -> Option<Endpoint> {
         let encoded = endpoint.encode_to_vec().into_boxed_slice();
         match self.find(&endpoint_id(endpoint)) {
@@ -113,11 +114,12 @@ impl EndpointList {
         }
     }
 
-    /// Takes out the one that a delta means: without a pod's name, the only one with its address.
+    /// Removes and returns the referenced endpoint. A reference without a pod name also matches an endpoint if no other
+    /// has the same address.
     fn take(&mut self, reference: &EndpointRef) -> Option<Endpoint> {
         let at = match self.find(&(reference.address.clone(), reference.pod_name.clone())) {
             Ok(at) => at,
-            // They are in order of their addresses: it would follow.
+            // The list is sorted by address first, so an endpoint with this address would be at the insertion point.
             Err(at) if reference.pod_name.is_empty() => {
                 let has_address =
                     |at: usize| self.0.get(at).is_some_and(|one| decoded(one).address == reference.address);
@@ -149,15 +151,17 @@ impl std::fmt::Debug for EndpointList {
     }
 }
 
-/// INVARIANT: what is encoded here was an endpoint.
+/// Decodes an element of an [`EndpointList`].
+///
+/// INVARIANT: the list contains only encoded endpoints, so decoding cannot fail.
 fn decoded(encoded: &[u8]) -> Endpoint {
     Endpoint::decode(encoded).unwrap_or_default()
 }
 
-/// The whole of what a node needs to program its kernel.
+/// All the state that a node needs to program its kernel.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeView {
-    /// Revision that the view reflects; 0 = nothing yet.
+    /// The revision that the view reflects; 0 before the first delta.
     pub revision: u64,
     /// Services by name.
     pub services: BTreeMap<NamespacedName, ServiceView>,
@@ -168,48 +172,48 @@ pub struct NodeView {
     digest: SetDigest,
 }
 
-/// Why a delta can't be folded.
+/// An error from [`NodeView::fold`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FoldError {
-    /// The delta starts at another revision than the view.
-    #[error("delta starts at revision {from}, the view is at {have}")]
+    /// The delta does not start at the view's revision.
+    #[error("delta starts at revision {from}, but the view is at {have}")]
     Gap {
-        /// Where the delta starts.
+        /// The revision at which the delta starts.
         from: u64,
-        /// Where the view is.
+        /// The view's revision.
         have: u64,
     },
-    /// The resulting view differs from what the server has.
+    /// The resulting view's digest differs from the server's.
     #[error("view digest mismatch at revision {0}")]
     Digest(u64),
-    /// An endpoint of a service that the view doesn't have.
+    /// The delta has an endpoint of a Service that is not in the view.
     #[error("endpoint of unknown service {0}")]
     UnknownService(NamespacedName),
 }
 
-/// What a fold touched; the input of an incremental compile.
+/// The parts of a view that a fold changed. The input for incremental rule compilation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Touched {
-    /// Everything is new.
+    /// The whole view was replaced.
     pub all: bool,
     /// Services whose item or endpoints changed or that were removed.
     pub services: std::collections::BTreeSet<NamespacedName>,
     /// Pods of this node that changed or were removed.
     pub pods: std::collections::BTreeSet<NamespacedName>,
-    /// Some node changed.
+    /// At least one node changed.
     pub nodes: bool,
-    /// Endpoints that were taken out of their services, though their pods go on.
+    /// Endpoints that were removed from their Services while their pods are still running.
     pub released: Vec<(NamespacedName, Endpoint)>,
 }
 
-/// Gives back the room in a map that was filled in the order of its keys: its nodes are half empty then. O(n).
+/// Rebuilds a map to release unused memory, in O(n). Inserting keys in ascending order leaves B-tree nodes half empty.
 pub fn tighten<K: Ord, V>(map: &mut BTreeMap<K, V>) {
     *map = std::mem::take(map).into_iter().collect();
 }
 
-/// A list that is shorter is not given room to grow.
+/// Endpoint lists shorter than this grow without spare capacity.
 const FEW: usize = 8;
-/// Length of a view's digest.
+/// Length of a view's digest in bytes.
 const DIGEST_BYTES: usize = 8;
 const SERVICE: u8 = 1;
 const ENDPOINT: u8 = 2;
@@ -217,16 +221,17 @@ const POD: u8 = 3;
 const NODE: u8 = 4;
 
 impl NodeView {
-    /// Digest of the content (not of the revision); equal views have equal digests on every machine.
+    /// Returns the digest of the view's content, excluding its revision. Equal views have equal digests on every
+    /// machine.
     #[must_use]
     pub fn digest(&self) -> Vec<u8> {
         shortened(self.digest)
     }
 
-    /// Folds one message of a delta into the view.
+    /// Applies one message of a delta to the view and returns what changed.
     ///
     /// # Errors
-    /// [`FoldError`]; the view must then be dropped and asked for anew.
+    /// Returns [`FoldError`] if the delta does not apply. The caller must then discard the view and request a full one.
     pub fn fold(&mut self, delta: &NodeDelta) -> Result<Touched, FoldError> {
         let mut touched = Touched::default();
         match delta.from {
@@ -287,8 +292,8 @@ impl NodeView {
             }
             touched.nodes = true;
         }
-        // Parts of one step share `from`, so the revision moves only with the last part; a full view's first part
-        // resets, the others say `from: 0`.
+        // All parts of a delta share `from`, so the revision advances only with the last part. In a full view, the
+        // first part resets the view and the others have `from: 0`.
         if !delta.more {
             if self.revision == 0 {
                 tighten(&mut self.services);
@@ -301,13 +306,14 @@ impl NodeView {
         Ok(touched)
     }
 
-    /// The view as one full delta.
+    /// Returns the whole view as a single delta.
     #[must_use]
     pub fn to_delta(&self) -> NodeDelta {
         self.parts(usize::MAX).next().unwrap_or_default()
     }
 
-    /// The same in parts, none with many more than so many items: whoever handles one at a time needs little memory.
+    /// Returns the whole view as a multi-part delta, so that the caller can process it with little memory. Each part
+    /// has about `max_items` Services and endpoints; a Service's endpoints are never split.
     pub fn parts(&self, items: usize) -> impl Iterator<Item = NodeDelta> {
         let mut services = self.services.iter();
         let mut from = Some(None);
@@ -385,68 +391,69 @@ impl NodeView {
     }
 }
 
-/// The digest of a view, kept item by item: for servers, which know what a node's view holds without building it.
+/// An incrementally maintained [`NodeView::digest`]. Servers use it to compute the digest of a node's view without
+/// building the view.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ViewDigest(SetDigest);
 
 impl ViewDigest {
-    /// Counts a service in.
+    /// Adds a Service.
     pub fn add_service(&mut self, item: &ServiceItem) {
         self.0.add(SERVICE, &item.encode_to_vec());
     }
-    /// Counts a service out.
+    /// Removes a Service.
     pub fn remove_service(&mut self, item: &ServiceItem) {
         self.0.remove(SERVICE, &item.encode_to_vec());
     }
-    /// Counts an endpoint of a service in.
+    /// Adds an endpoint of `service`.
     pub fn add_endpoint(&mut self, service: &NamespacedName, endpoint: &Endpoint) {
         self.0.add(ENDPOINT, &encode_endpoint(service, endpoint));
     }
-    /// Counts an endpoint of a service out.
+    /// Removes an endpoint of `service`.
     pub fn remove_endpoint(&mut self, service: &NamespacedName, endpoint: &Endpoint) {
         self.0.remove(ENDPOINT, &encode_endpoint(service, endpoint));
     }
-    /// Counts a pod of the node in.
+    /// Adds one of the node's pods.
     pub fn add_pod(&mut self, pod: &Pod) {
         self.0.add(POD, &pod.encode_to_vec());
     }
-    /// Counts a pod of the node out.
+    /// Removes one of the node's pods.
     pub fn remove_pod(&mut self, pod: &Pod) {
         self.0.remove(POD, &pod.encode_to_vec());
     }
-    /// Counts everything in that another digest counts.
+    /// Adds all items of another digest.
     pub fn add_all(&mut self, other: Self) {
         self.0.add_all(other.0);
     }
-    /// Counts a node in.
+    /// Adds a node.
     pub fn add_node(&mut self, node: &NodeItem) {
         self.0.add(NODE, &node.encode_to_vec());
     }
-    /// Counts a node out.
+    /// Removes a node.
     pub fn remove_node(&mut self, node: &NodeItem) {
         self.0.remove(NODE, &node.encode_to_vec());
     }
-    /// As [`NodeView::digest`] gives it.
+    /// Returns the digest in the format of [`NodeView::digest`].
     #[must_use]
     pub fn to_bytes(self) -> Vec<u8> {
         shortened(self.0)
     }
 }
 
-/// Every delta carries one: 64 bits find an accident as well as 256 would.
+/// Truncates a digest to 64 bits. Every delta carries one, and 64 bits are enough to detect accidental divergence.
 fn shortened(digest: SetDigest) -> Vec<u8> {
     let mut bytes = digest.to_bytes();
     bytes.truncate(DIGEST_BYTES);
     bytes
 }
 
-/// Identity of an endpoint within its service.
+/// Returns the identity of an endpoint within its Service.
 #[must_use]
 pub fn endpoint_id(endpoint: &Endpoint) -> EndpointId {
     (endpoint.address.clone(), endpoint.pod_name.clone())
 }
 
-/// Name of a pod.
+/// Returns the namespace and name of a pod.
 #[must_use]
 pub fn pod_key(pod: &Pod) -> NamespacedName {
     let metadata = pod.metadata.clone().unwrap_or_default();
@@ -506,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_found_by_its_address_if_no_other_has_it() {
+    fn removes_endpoint_by_address_only_if_unambiguous() {
         let all = ["a p", "b ", "b p", "c p", "c q"].map(|one| one.split_once(' ').unwrap());
         let list: EndpointList = all.iter().map(|(address, pod)| endpoint(address, pod)).collect();
         let taken = |address: &str, pod_name: &str| {
@@ -518,7 +525,7 @@ mod tests {
         assert_eq!(taken("a", "p").as_deref(), Some("p"));
         assert_eq!(taken("a", "q"), None);
         assert_eq!(taken("b", "").as_deref(), Some(""));
-        assert_eq!(taken("c", ""), None, "which of the two?");
+        assert_eq!(taken("c", ""), None, "the address is ambiguous");
         assert_eq!(taken("c", "q").as_deref(), Some("q"));
         assert_eq!(taken("d", ""), None);
     }

@@ -1,8 +1,8 @@
-//! Messages put together of what is encoded already (Protocol Buffers, "Encoding").
+//! Low-level Protocol Buffers encoding, for assembling messages from parts that are already encoded.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 
-/// Begins a field that is a message or a text: its tag and its length. Its bytes are to follow.
+/// Writes the tag and length of a length-delimited field. The caller must append the field's `length` bytes.
 pub fn begin_field(tag: u32, length: usize, to: &mut Vec<u8>) {
     encode_key(tag, WireType::LengthDelimited, to);
     encode_varint(length as u64, to);

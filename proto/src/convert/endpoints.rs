@@ -1,13 +1,14 @@
-//! Hand-written endpoints.
+//! Validation of client-written Endpoints.
 
 use crate::convert::{ip, names};
 use crate::model::Invalid;
 use crate::v1::Endpoints;
 
-/// Endpoints in one record (as Kubernetes' Endpoints).
+/// Maximum number of endpoints in one record, as for Kubernetes' Endpoints.
 const MAX_ENDPOINTS: usize = 1_000;
 
-/// Checks addresses and ports. Derived records are the servers' own and hold by construction; what slices give was checked there.
+/// Validates addresses and ports. Skips derived records, which are valid by construction, and endpoints from slices,
+/// which were validated with their slice.
 pub fn validate(record: &Endpoints, problems: &mut Vec<Invalid>) {
     if record.derived {
         return;

@@ -1,16 +1,17 @@
-//! Events (pkg/apis/core/validation/events.go, of the older API: the newer one's rules are for its own path).
+//! Event validation, following the core/v1 rules in pkg/apis/core/validation/events.go. The additional events.k8s.io
+//! rules apply only to that API.
 
 use crate::model::{DEFAULT_NAMESPACE, Invalid};
 use crate::v1::Event;
 
-/// Kubernetes' bound of the newer API, kept for both: bytes of a note.
+/// Maximum message length in bytes. This is Kubernetes' limit for events.k8s.io notes, applied here to both APIs.
 const MAX_MESSAGE: usize = 1_024;
 
-/// Checks what it is about, and its length.
+/// Validates the involved object's namespace and the message length.
 pub fn validate(event: &Event, problems: &mut Vec<Invalid>) {
     let about = event.involved_object.clone().unwrap_or_default();
     let own = event.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
-    // What is about no namespace's object is told in the default one, or in kube-system.
+    // Events about cluster-scoped objects belong in the default namespace or in kube-system.
     let fits = if about.namespace.is_empty() {
         [DEFAULT_NAMESPACE, "kube-system"].contains(&own)
     } else {

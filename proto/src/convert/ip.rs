@@ -1,4 +1,4 @@
-//! Addresses and ranges, strictly: one spelling, no IPv4 inside IPv6.
+//! Strict parsing and validation of IP addresses and CIDRs.
 
 use crate::model::Invalid;
 use ipnet::IpNet;
@@ -7,7 +7,7 @@ use std::net::IpAddr;
 const NOT_AN_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const NOT_A_CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
-/// An address; leading zeros and IPv4-mapped IPv6 are refused.
+/// Parses an IP address. Rejects IPv4 leading zeros and IPv4-mapped IPv6 addresses.
 #[must_use]
 pub fn parse_ip(text: &str) -> Option<IpAddr> {
     match text.parse::<IpAddr>().ok()? {
@@ -16,7 +16,7 @@ pub fn parse_ip(text: &str) -> Option<IpAddr> {
     }
 }
 
-/// Checks an address.
+/// Parses an IP address, or records a problem for `field`.
 pub fn check(field: &(impl ToString + ?Sized), text: &str, problems: &mut Vec<Invalid>) -> Option<IpAddr> {
     let address = parse_ip(text);
     if address.is_none() {
@@ -25,7 +25,7 @@ pub fn check(field: &(impl ToString + ?Sized), text: &str, problems: &mut Vec<In
     address
 }
 
-/// Checks a range.
+/// Parses a CIDR, or records a problem for `field`.
 pub fn check_cidr(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<IpNet> {
     let cidr = text.parse::<IpNet>().ok();
     if cidr.is_none() {
@@ -34,14 +34,14 @@ pub fn check_cidr(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Optio
     cidr
 }
 
-/// Kubernetes' ValidateEndpointIP: an address that traffic may be sent to.
+/// Checks that an address can receive traffic (Kubernetes' ValidateEndpointIP).
 pub fn check_endpoint(field: &str, text: &str, problems: &mut Vec<Invalid>) {
     if let Some(address) = check(field, text, problems) {
         check_special(field, (text, address), problems);
     }
 }
 
-/// The part of it that judges a well-formed address.
+/// Rejects unspecified, loopback, link-local and link-local multicast addresses.
 pub fn check_special(field: &str, (text, address): (&str, IpAddr), problems: &mut Vec<Invalid>) {
     let mut refuse = |detail: &str| problems.push(Invalid::invalid(field, text, detail));
     if address.is_unspecified() {

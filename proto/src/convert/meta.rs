@@ -1,14 +1,14 @@
-//! ObjectMeta of every kind (apimachinery's ValidateObjectMeta).
+//! ObjectMeta validation for all kinds (apimachinery's ValidateObjectMeta).
 
 use crate::convert::names;
-use crate::model::{Invalid, annotations as own};
+use crate::model::{Invalid, annotations as fairlead_annotations};
 use crate::v1::{Kind, Object};
 use std::collections::BTreeMap;
 
-/// Bytes of all annotations together.
+/// Maximum total size of an object's annotations, in bytes.
 const MAX_ANNOTATIONS: usize = 256 * 1024;
 
-/// Checks names, labels, annotations, finalizers and owners.
+/// Validates the name, namespace, labels, annotations, finalizers and owner references.
 pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     let metadata = object.metadata();
     let kind = object.object_kind();
@@ -42,7 +42,7 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     }
     labels("metadata.labels", &metadata.labels, problems);
     annotations(&metadata.annotations, problems);
-    own::validate(kind, metadata, problems);
+    fairlead_annotations::validate(kind, metadata, problems);
     for (index, finalizer) in metadata.finalizers.iter().enumerate() {
         for problem in names::qualified_name_problems(finalizer) {
             problems.push(Invalid::invalid(format!("metadata.finalizers[{index}]"), finalizer, &problem));
@@ -63,7 +63,7 @@ pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Checks keys and values of labels (or of a selector).
+/// Validates the keys and values of labels or of a selector.
 pub fn labels(field: &str, labels: &BTreeMap<String, String>, problems: &mut Vec<Invalid>) {
     for (key, value) in labels {
         problems.extend(

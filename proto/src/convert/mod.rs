@@ -1,7 +1,8 @@
-//! Defaulting and validation, one file a kind, with Kubernetes' rules, field paths and messages
-//! (pkg/apis/core/v1/defaults.go, pkg/apis/core/validation). Pure; all problems of an object at once.
+//! Defaulting and validation, with one module per kind. The rules, field paths and messages follow Kubernetes
+//! (pkg/apis/core/v1/defaults.go, pkg/apis/core/validation). All functions are pure, and validation reports all of an
+//! object's problems at once.
 //!
-//! Law: defaulting twice is defaulting once.
+//! Invariant: defaulting is idempotent.
 
 mod endpoints;
 mod event;
@@ -25,7 +26,7 @@ pub use names::{
 use crate::model::Invalid;
 use crate::v1::{Object, object};
 
-/// Fills what Kubernetes fills. Addresses, node ports and families are the allocator's.
+/// Applies Kubernetes' defaults. ClusterIPs, NodePorts and IP families are left to the allocator.
 pub fn default_object(object: &mut Object) {
     match &mut object.kind {
         Some(object::Kind::Namespace(it)) => namespace::default(it),
@@ -37,8 +38,8 @@ pub fn default_object(object: &mut Object) {
     }
 }
 
-/// Brings fields that say the same in two ways into line, where an update changed one of them, and drops what another type has no
-/// use for.
+/// Normalizes an update before validation. Synchronizes redundant fields, such as `clusterIP` and `clusterIPs`, if only
+/// one of them changed, and clears fields that a Service's new type does not use.
 pub fn normalize_update(new: &mut Object, old: &Object) {
     if let (Some(object::Kind::Service(new)), Some(old)) = (&mut new.kind, old.as_service()) {
         service_update::normalize(new, old);
@@ -48,7 +49,7 @@ pub fn normalize_update(new: &mut Object, old: &Object) {
     }
 }
 
-/// Every problem of a new object, after defaulting.
+/// Validates a new, defaulted object and returns all of its problems.
 #[must_use]
 pub fn validate_create(object: &Object) -> Vec<Invalid> {
     let mut problems = Vec::new();
@@ -66,7 +67,7 @@ pub fn validate_create(object: &Object) -> Vec<Invalid> {
     problems
 }
 
-/// Every problem of an object that is to replace `old`, after defaulting.
+/// Validates a defaulted object that replaces `old` and returns all of its problems.
 #[must_use]
 pub fn validate_update(new: &Object, old: &Object) -> Vec<Invalid> {
     let mut problems = validate_create(new);
@@ -86,21 +87,24 @@ pub fn validate_update(new: &Object, old: &Object) -> Vec<Invalid> {
     problems
 }
 
-/// The problem of an update that changes what is only kept of an object and may not change. The state machine doesn't ask: it
-/// has no part in these fields, and members of older programs would decide otherwise.
+/// Checks that an update does not change immutable fields stored in `extra_json`.
+///
+/// The state machine does not call this: it does not interpret those fields, and members on older versions would decide
+/// differently.
 #[must_use]
 pub fn validate_kept(new: &Object, old: &Object) -> Option<Invalid> {
     pod::validate_kept(new.as_pod()?, old.as_pod()?)
 }
 
-/// Problems of addresses that an object gets, and that lead nowhere. The state machine doesn't ask: members of older programs would
-/// decide otherwise.
+/// Checks that a Pod's newly assigned addresses can receive traffic.
+///
+/// The state machine does not call this, because members on older versions would decide differently.
 #[must_use]
 pub fn validate_addressable(new: &Object, old: Option<&Object>) -> Vec<Invalid> {
     new.as_pod().map(|new| pod::validate_addressable(new, old.and_then(Object::as_pod))).unwrap_or_default()
 }
 
-/// What Kubernetes warns of (`Warning:` headers).
+/// Returns the warnings that Kubernetes would send for `object` in `Warning:` headers.
 #[must_use]
 pub fn warnings(object: &Object) -> Vec<String> {
     let of_slice = object.as_slice().map(slice::warnings).unwrap_or_default();

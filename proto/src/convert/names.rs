@@ -1,4 +1,4 @@
-//! Kubernetes' names (apimachinery's util/validation): labels, subdomains, qualified names, port names.
+//! Kubernetes name validation (apimachinery's util/validation): DNS labels, subdomains, qualified names and port names.
 
 const LABEL: &str = "a lowercase RFC 1123 label must consist of lower case alphanumeric characters or '-', and must start and end with an alphanumeric character (e.g. 'my-name',  or '123-abc', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?')";
 const SUBDOMAIN: &str = "a lowercase RFC 1123 subdomain must consist of lower case alphanumeric characters, '-' or '.', and must start and end with an alphanumeric character (e.g. 'example.com', regex used for validation is '[a-z0-9]([-a-z0-9]*[a-z0-9])?(\\.[a-z0-9]([-a-z0-9]*[a-z0-9])?)*')";
@@ -13,7 +13,7 @@ fn lower(letter: char) -> bool {
     letter.is_ascii_lowercase() || letter.is_ascii_digit()
 }
 
-/// RFC 1123: at most 63 of a-z, 0-9 and '-', not at the ends.
+/// Returns whether `name` is an RFC 1123 label: at most 63 characters from a-z, 0-9 and '-', with no '-' at either end.
 #[must_use]
 pub fn is_dns1123_label(name: &str) -> bool {
     name.len() <= 63 && well_formed_label(name)
@@ -23,13 +23,13 @@ fn well_formed_label(name: &str) -> bool {
     name.starts_with(lower) && name.ends_with(lower) && name.chars().all(|letter| lower(letter) || letter == '-')
 }
 
-/// RFC 1123: labels joined by dots, at most 253.
+/// Returns whether `name` is an RFC 1123 subdomain: labels joined by dots, at most 253 characters in total.
 #[must_use]
 pub fn is_dns1123_subdomain(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(well_formed_label)
 }
 
-/// What is wrong with a label.
+/// Returns the reasons why `name` is not an RFC 1123 label.
 pub fn label_problems(name: &str) -> Vec<String> {
     let mut problems = Vec::new();
     if name.len() > 63 {
@@ -41,7 +41,7 @@ pub fn label_problems(name: &str) -> Vec<String> {
     problems
 }
 
-/// What is wrong with a subdomain.
+/// Returns the reasons why `name` is not an RFC 1123 subdomain.
 pub fn subdomain_problems(name: &str) -> Vec<String> {
     let mut problems = Vec::new();
     if name.len() > 253 {
@@ -58,7 +58,7 @@ fn well_formed_name(name: &str) -> bool {
     name.starts_with(end) && name.ends_with(end) && name.chars().all(|letter| end(letter) || "-_.".contains(letter))
 }
 
-/// What is wrong with a qualified name: a name, or a subdomain, '/', and a name.
+/// Returns the reasons why `text` is not a qualified name: a name with an optional subdomain prefix and '/'.
 #[must_use]
 pub fn qualified_name_problems(text: &str) -> Vec<String> {
     let mut problems = Vec::new();
@@ -91,7 +91,7 @@ pub fn qualified_name_problems(text: &str) -> Vec<String> {
     problems
 }
 
-/// What is wrong with a label's value.
+/// Returns the reason why `value` is not a valid label value, if any.
 #[must_use]
 pub fn label_value_problem(value: &str) -> Option<String> {
     if value.len() > 63 {
@@ -100,7 +100,7 @@ pub fn label_value_problem(value: &str) -> Option<String> {
     (!value.is_empty() && !well_formed_name(value)).then(|| LABEL_VALUE.to_owned())
 }
 
-/// What is wrong with a port's name (IANA, RFC 6335).
+/// Returns the reasons why `name` is not a valid port name (IANA service name, RFC 6335).
 #[must_use]
 pub fn port_name_problems(name: &str) -> Vec<&'static str> {
     let mut problems = Vec::new();

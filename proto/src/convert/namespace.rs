@@ -1,8 +1,8 @@
-//! Namespaces.
+//! Namespace defaulting.
 
 use crate::v1::Namespace;
 
-/// Every namespace carries its name as a label (KEP-2161).
+/// Defaults the phase to Active and labels the namespace with its own name (KEP-2161).
 pub fn default(namespace: &mut Namespace) {
     namespace.status.get_or_insert_default();
     if let Some(status) = &mut namespace.status

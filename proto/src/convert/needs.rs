@@ -1,28 +1,30 @@
-//! What the type of a Service needs, and what it has no use for any more once it is another.
+//! The allocations that each Service type needs, and the fields to clear when the type changes.
 
 use crate::v1::ServiceSpec;
 use std::collections::BTreeSet;
 
-/// It has a ClusterIP, or says that it wants none.
+/// Returns whether the Service's type uses the `clusterIP` field. This includes headless Services.
 #[must_use]
 pub fn needs_address(spec: &ServiceSpec) -> bool {
     spec.r#type != "ExternalName"
 }
 
-/// Its ports are open on every node.
+/// Returns whether the Service's type uses NodePorts.
 #[must_use]
 pub fn needs_node_ports(spec: &ServiceSpec) -> bool {
     matches!(spec.r#type.as_str(), "NodePort" | "LoadBalancer")
 }
 
-/// Load balancers ask its nodes whether they have endpoints.
+/// Returns whether the Service needs a health check NodePort, which load balancers query to find nodes with local
+/// endpoints.
 #[must_use]
 pub fn needs_health_port(spec: &ServiceSpec) -> bool {
     spec.r#type == "LoadBalancer" && spec.external_traffic_policy == "Local"
 }
 
-/// Drops what `old` was given and the new type has no use for, unless the update changes it too (Kubernetes'
-/// `dropTypeDependentFields`): who reads a service, changes its type and writes it back sends all of that.
+/// Clears fields carried over from `old` that the new type does not use, unless the update also changes them
+/// (Kubernetes' `dropTypeDependentFields`). A client that reads a Service, changes its type and writes it back sends
+/// all of these fields.
 pub fn drop_unneeded(spec: &mut ServiceSpec, old: &ServiceSpec) {
     if needs_address(old) && !needs_address(spec) {
         if spec.cluster_ip == old.cluster_ip && spec.cluster_ips == old.cluster_ips {

@@ -1,11 +1,11 @@
-//! Nodes, as far as routing reads them.
+//! Defaulting and validation of the Node fields that routing uses.
 
 use crate::convert::ip;
 use crate::model::Invalid;
 use crate::v1::Node;
 use std::collections::BTreeSet;
 
-/// `podCIDR` and the first of `podCIDRs` are one field in two forms: each fills the other.
+/// Defaults `podCIDR` and `podCIDRs[0]` from each other.
 pub fn default(node: &mut Node) {
     let Some(spec) = &mut node.spec else { return };
     if spec.pod_cidr.is_empty() {
@@ -16,7 +16,7 @@ pub fn default(node: &mut Node) {
     }
 }
 
-/// Checks pod ranges and addresses.
+/// Validates pod CIDRs and addresses.
 pub fn validate(node: &Node, problems: &mut Vec<Invalid>) {
     let spec = node.spec.clone().unwrap_or_default();
     let mut families = BTreeSet::new();
@@ -45,7 +45,7 @@ pub fn validate(node: &Node, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// A pod range stays once it is set: routes and endpoints rest on it.
+/// Rejects changes to the pod CIDRs once they are set, because routes and endpoints depend on them.
 pub fn validate_update(new: &Node, old: &Node, problems: &mut Vec<Invalid>) {
     let cidrs = |node: &Node| node.spec.clone().unwrap_or_default().pod_cidrs;
     if !cidrs(old).is_empty() && cidrs(old) != cidrs(new) {

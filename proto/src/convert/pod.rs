@@ -1,4 +1,4 @@
-//! Pods, as far as our rooms read them: where they run, what they listen on, whether they are ready.
+//! Defaulting and validation of the Pod fields that Fairlead uses: node, ports, addresses and readiness.
 
 use crate::convert::{ip, names, probe};
 use crate::model::Invalid;
@@ -9,9 +9,10 @@ use std::net::IpAddr;
 
 const IMMUTABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// Fields of a spec that may change; the message has none of them.
+/// Mutable spec fields. All are stored in `extra_json`, because [`PodSpec`] does not have them.
 const MUTABLE: [&str; 3] = ["activeDeadlineSeconds", "schedulingGates", "tolerations"];
-/// What Kubernetes fills in and we don't: whoever writes it down changes nothing. When an image is pulled goes by its tag.
+/// Defaults that Kubernetes applies and Fairlead does not. Setting one explicitly does not count as a change.
+/// `imagePullPolicy` has two, because its default depends on the image tag.
 const FILLED_IN: [(&str, &str); 9] = [
     ("dnsPolicy", "ClusterFirst"),
     ("imagePullPolicy", "Always"),
@@ -24,7 +25,7 @@ const FILLED_IN: [(&str, &str); 9] = [
     ("terminationMessagePolicy", "File"),
 ];
 
-/// Kubernetes' defaults.
+/// Applies Kubernetes' Pod defaults.
 pub fn default(pod: &mut Pod) {
     let spec = pod.spec.get_or_insert_default();
     spec.termination_grace_period_seconds.get_or_insert(30);
@@ -54,7 +55,7 @@ pub fn default(pod: &mut Pod) {
     }
 }
 
-/// Checks a pod.
+/// Validates a Pod's spec and status.
 pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
@@ -86,7 +87,7 @@ pub fn validate(pod: &Pod, problems: &mut Vec<Invalid>) {
             let field = format!("spec.{list}[{index}]");
             validate_container(&field, container, &mut seen, problems);
             if list == "initContainers" {
-                // They run one by one: only their own ports can collide.
+                // Init containers run sequentially, so host ports can conflict only within one container.
                 ports = HostPorts::default();
             }
             validate_ports(&field, (container, spec.host_network), &mut ports, problems);
@@ -119,7 +120,7 @@ fn validate_container(field: &str, container: &Container, seen: &mut BTreeSet<St
     }
 }
 
-/// Host ports of one pod: (protocol, host address, port).
+/// The host ports used by one pod, as (protocol, host IP, port).
 #[derive(Default)]
 struct HostPorts(BTreeSet<(String, String, i32)>);
 
@@ -189,7 +190,7 @@ fn validate_addresses(pod: &Pod, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Most of a pod's spec stays as it is; a pod may be bound to a node once.
+/// Rejects changes to immutable spec fields. `nodeName` may be set once.
 pub fn validate_update(new: &Pod, old: &Pod, problems: &mut Vec<Invalid>) {
     if new.spec == old.spec {
         return;
@@ -210,7 +211,7 @@ pub fn validate_update(new: &Pod, old: &Pod, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Whoever changes `podIP` alone means the first of `podIPs`, too, and the other way round.
+/// Synchronizes `podIP` and `podIPs[0]` if an update changes only one of them.
 pub fn normalize(new: &mut Pod, old: &Pod) {
     let (Some(new), Some(old)) = (&mut new.status, &old.status) else { return };
     let Some(first) = new.pod_ips.first_mut() else { return };
@@ -221,8 +222,8 @@ pub fn normalize(new: &mut Pod, old: &Pod) {
     }
 }
 
-/// Problems of the addresses that a pod didn't have before: services would send traffic to them. Loopback is one of a host that is
-/// alone (`fairlead dev`).
+/// Checks that a pod's newly assigned addresses can receive Service traffic. Loopback addresses are allowed for
+/// single-host setups (`fairlead dev`).
 pub fn validate_addressable(new: &Pod, old: Option<&Pod>) -> Vec<Invalid> {
     let addresses = |pod: Option<&Pod>| pod.and_then(|pod| pod.status.as_ref()).map(|status| status.pod_ips.clone());
     let (new, old) = (addresses(Some(new)).unwrap_or_default(), addresses(old).unwrap_or_default());
@@ -235,12 +236,12 @@ pub fn validate_addressable(new: &Pod, old: Option<&Pod>) -> Vec<Invalid> {
     problems
 }
 
-/// What is kept of a spec beside the message stays as it is, too.
+/// Rejects changes to immutable spec fields that are stored in `extra_json`.
 pub fn validate_kept(new: &Pod, old: &Pod) -> Option<Invalid> {
     (lasting(&new.extra_json) != lasting(&old.extra_json)).then(|| Invalid::forbidden("spec", IMMUTABLE))
 }
 
-/// The part of an overlay that may not change.
+/// Returns the immutable spec fields in an `extra_json` overlay, without empty and default values.
 fn lasting(overlay: &str) -> Value {
     let overlay: Value = serde_json::from_str(overlay).unwrap_or_default();
     let mut spec = overlay.get("spec").cloned().unwrap_or_default();
@@ -250,7 +251,7 @@ fn lasting(overlay: &str) -> Value {
     if says_nothing(&mut spec) { Value::Null } else { spec }
 }
 
-/// Drops what says nothing from a value; true if nothing is left.
+/// Recursively removes empty and default values. Returns true if nothing is left.
 fn says_nothing(value: &mut Value) -> bool {
     match value {
         Value::Null => true,
@@ -261,7 +262,7 @@ fn says_nothing(value: &mut Value) -> bool {
             fields.is_empty()
         }
         Value::Array(items) => {
-            // Their places stand for containers.
+            // Items correspond to containers by index, so empty ones become null instead of being removed.
             for item in items.iter_mut() {
                 if says_nothing(item) {
                     *item = Value::Null;

@@ -75,7 +75,7 @@ pub fn validate_startup_probes(pod: &Pod) -> Vec<Invalid> {
     problems
 }
 
-/// kubelet's defaults.
+/// Applies the kubelet's probe defaults.
 pub fn default(probe: &mut Probe) {
     for (field, value) in [
         (&mut probe.timeout_seconds, 1),
@@ -97,7 +97,7 @@ pub fn default(probe: &mut Probe) {
     }
 }
 
-/// Exactly one handler, and sane numbers.
+/// Validates that a probe has exactly one valid handler and no negative timings or thresholds.
 pub fn validate(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
     let handlers = [
         ("httpGet", probe.http_get.is_some()),
@@ -160,7 +160,7 @@ fn handler(field: &str, probe: &Probe, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// A port by number or by name.
+/// Validates a port given by number or by name.
 pub fn port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>) {
     match port.and_then(|port| port.value.as_ref()) {
         Some(int_or_string::Value::Int(number)) if (1..=65_535).contains(number) => {}
@@ -176,7 +176,7 @@ pub fn port(field: &str, port: Option<&IntOrString>, problems: &mut Vec<Invalid>
     }
 }
 
-/// An address of a pod's status.
+/// Parses one of a pod's IP addresses, or records a problem for `field`.
 pub fn pod_address(field: &str, text: &str, problems: &mut Vec<Invalid>) -> Option<std::net::IpAddr> {
     ip::check(field, text, problems)
 }
@@ -187,7 +187,7 @@ mod tests {
     use crate::v1::object;
 
     #[test]
-    fn the_reduced_overlay_has_the_startup_probes_and_nothing_else() {
+    fn startup_overlay_keeps_only_startup_probes() {
         let manifest = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"}, "spec": {
             "containers": [
                 {"name": "a", "image": "a", "env": [{"name": "PASSWORD", "value": "secret"}]},

@@ -1,4 +1,4 @@
-//! Services: Kubernetes' SetDefaults_Service, ValidateService and its warnings.
+//! Service defaulting, validation and warnings (Kubernetes' SetDefaults_Service and ValidateService).
 
 use crate::convert::{ip, meta, names, probe};
 use crate::model::{Invalid, Shown};
@@ -10,7 +10,7 @@ const RANGE: &str = "must be between 1 and 65535, inclusive";
 const AFFINITY_SECONDS: i32 = 10_800;
 const MAX_AFFINITY_SECONDS: i32 = 86_400;
 
-/// Kubernetes' defaults; what is allocated is left alone.
+/// Applies Kubernetes' Service defaults. Allocated fields are left to the allocator.
 pub fn default(service: &mut Service) {
     let spec = service.spec.get_or_insert_default();
     if spec.r#type.is_empty() {
@@ -55,14 +55,14 @@ pub fn default(service: &mut Service) {
     }
 }
 
-/// True if traffic from outside the cluster may come in by it.
+/// Returns whether the Service accepts traffic from outside the cluster.
 pub fn externally_accessible(spec: &ServiceSpec) -> bool {
     spec.r#type == "LoadBalancer"
         || spec.r#type == "NodePort"
         || (spec.r#type == "ClusterIP" && !spec.external_ips.is_empty())
 }
 
-/// Checks a service.
+/// Validates a Service's spec and status.
 pub fn validate(service: &Service, problems: &mut Vec<Invalid>) {
     let none = ServiceSpec::default();
     let spec = service.spec.as_ref().unwrap_or(&none);
@@ -80,7 +80,7 @@ pub fn validate(service: &Service, problems: &mut Vec<Invalid>) {
     validate_ingress(service, problems);
 }
 
-/// What a load balancer reports (ValidateLoadBalancerStatus).
+/// Validates the load balancer status (Kubernetes' ValidateLoadBalancerStatus).
 fn validate_ingress(service: &Service, problems: &mut Vec<Invalid>) {
     let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
     for (index, one) in ingress.enumerate() {
@@ -183,7 +183,7 @@ fn validate_port(field: std::fmt::Arguments<'_>, of: (&ServicePort, &ServiceSpec
     if !["TCP", "UDP", "SCTP"].contains(&port.protocol.as_str()) {
         problems.push(Invalid::not_supported(format!("{field}.protocol"), &port.protocol, &["SCTP", "TCP", "UDP"]));
     }
-    // A target port that only repeats a wrong port is one problem, not two.
+    // If the target port equals the port, an invalid value has already been reported above.
     let repeats = port.target_port.as_ref().and_then(|target| target.value.as_ref())
         == Some(&int_or_string::Value::Int(port.port));
     if !repeats {
@@ -356,7 +356,7 @@ fn validate_load_balancer(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Kubernetes' warnings (pkg/api/service/warnings.go).
+/// Returns Kubernetes' warnings for a Service (pkg/api/service/warnings.go).
 pub fn warnings(service: &Service) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(spec) = &service.spec else { return warnings };

@@ -1,10 +1,10 @@
-//! What of a Service may not change (Kubernetes' ValidateServiceUpdate).
+//! Normalization and validation of Service updates (Kubernetes' ValidateServiceUpdate).
 
 use crate::convert::needs::{drop_unneeded, needs_health_port};
 use crate::model::{Invalid, Shown};
 use crate::v1::{Service, ServiceSpec};
 
-/// Checks an update. A new object that leaves its addresses out keeps the old ones: that is no change.
+/// Rejects changes to immutable fields. An update that omits the ClusterIPs keeps the old ones and is not a change.
 pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else { return };
     if new.r#type != "ExternalName" && old.r#type != "ExternalName" {
@@ -21,14 +21,14 @@ pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Brings an update into the form that is validated.
+/// Normalizes an update before validation.
 pub fn normalize(new: &mut Service, old: &Service) {
     let (Some(new), Some(old)) = (&mut new.spec, &old.spec) else { return };
     one_address(new, old);
     drop_unneeded(new, old);
 }
 
-/// Whoever changes `clusterIP` alone means `clusterIPs` too (Kubernetes' NormalizeClusterIPs).
+/// Updates `clusterIPs` if only `clusterIP` changed (Kubernetes' NormalizeClusterIPs).
 fn one_address(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.cluster_ips != old.cluster_ips || new.cluster_ip == old.cluster_ip {
         return;
@@ -64,7 +64,8 @@ fn cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec<Invalid>
     }
 }
 
-/// The second stack goes by a word only: a shorter list alone may be an older client's.
+/// Requires an explicit `SingleStack` policy to release the secondary IP family. A shorter list alone may come from an
+/// older client that does not support dual-stack.
 fn released((new, old): (&ServiceSpec, &ServiceSpec), what: &str) -> Option<Invalid> {
     let policy = new.ip_family_policy.as_ref().or(old.ip_family_policy.as_ref()).filter(|it| *it != "SingleStack")?;
     let detail = format!("must be 'SingleStack' to release the secondary {what}");

@@ -1,5 +1,6 @@
-//! Hand-written EndpointSlices (pkg/apis/discovery/v1/defaults.go, pkg/apis/discovery/validation). Ports are at most as many as the
-//! API documents, and their numbers are checked, which Kubernetes leaves to whoever reads them.
+//! Defaulting and validation of client-written EndpointSlices (pkg/apis/discovery/v1/defaults.go,
+//! pkg/apis/discovery/validation). The number of ports is limited to the documented maximum. Port numbers are also
+//! validated, which Kubernetes leaves to consumers.
 
 use crate::convert::{ip, names};
 use crate::manifest;
@@ -8,21 +9,21 @@ use crate::v1::{EndpointSlice, SliceEndpoint, SliceHint, SliceHints, SlicePort};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Endpoints in one slice.
+/// Maximum number of endpoints in one slice.
 const MAX_ENDPOINTS: usize = 1_000;
-/// Ports of one slice.
+/// Maximum number of ports in one slice.
 const MAX_PORTS: usize = 100;
-/// Addresses of one endpoint.
+/// Maximum number of addresses of one endpoint.
 const MAX_ADDRESSES: usize = 100;
-/// Zones, and nodes, that an endpoint is hinted for.
+/// Maximum number of zone hints, and of node hints, for one endpoint.
 const MAX_HINTS: usize = 8;
 
-/// The type of address that is only kept.
+/// The address type that is stored but not served.
 const FQDN: &str = "FQDN";
 const ADDRESS_TYPES: [&str; 3] = [FQDN, "IPv4", "IPv6"];
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 
-/// Kubernetes' defaults.
+/// Applies Kubernetes' EndpointSlice defaults.
 pub fn default(slice: &mut EndpointSlice) {
     for port in &mut slice.ports {
         port.name.get_or_insert_default();
@@ -33,11 +34,11 @@ pub fn default(slice: &mut EndpointSlice) {
     }
 }
 
-/// Checks addresses, names and ports.
+/// Validates the slice's name, address type, endpoints and ports.
 pub fn validate(slice: &EndpointSlice, problems: &mut Vec<Invalid>) {
     let name = slice.metadata.as_ref().map(|metadata| metadata.name.as_str()).unwrap_or_default();
     if manifest::record_of_slice(name).is_some() {
-        let detail = "names that end so are those of the slices that the servers render from endpoints";
+        let detail = "names with this suffix are reserved for the EndpointSlices that the servers generate";
         problems.push(Invalid::invalid("metadata.name", name, detail));
     }
     if slice.address_type.is_empty() {
@@ -59,14 +60,14 @@ pub fn validate(slice: &EndpointSlice, problems: &mut Vec<Invalid>) {
     }
 }
 
-/// Checks what may not change.
+/// Rejects a change of the address type.
 pub fn validate_update(new: &EndpointSlice, old: &EndpointSlice, problems: &mut Vec<Invalid>) {
     if new.address_type != old.address_type {
         problems.push(Invalid::invalid("addressType", &new.address_type, "field is immutable"));
     }
 }
 
-/// What Kubernetes warns of.
+/// Returns Kubernetes' warnings for a slice.
 pub fn warnings(slice: &EndpointSlice) -> Vec<String> {
     let deprecated = (slice.address_type == FQDN).then(|| "addressType: FQDN endpoints are deprecated".to_owned());
     deprecated.into_iter().collect()
@@ -105,12 +106,12 @@ fn check_address(field: &str, (address, kind): (&String, &str), problems: &mut V
             }
         }
         FQDN => check_domain(field, address, problems),
-        // Said already.
+        // The invalid address type has already been reported.
         _ => {}
     }
 }
 
-/// apimachinery's IsFullyQualifiedDomainName.
+/// Validates a domain name like apimachinery's IsFullyQualifiedDomainName.
 fn check_domain(field: &str, address: &str, problems: &mut Vec<Invalid>) {
     if address.is_empty() {
         problems.push(Invalid::required(field, ""));
@@ -135,7 +136,7 @@ fn zone_problems(name: &str) -> Vec<String> {
     names::label_value_problem(name).into_iter().collect()
 }
 
-/// What is wrong with a name.
+/// Returns the reasons why a name is invalid.
 type Judge<'a> = &'a dyn Fn(&str) -> Vec<String>;
 
 fn check_names(field: &str, (hints, judge): (&[SliceHint], Judge<'_>), problems: &mut Vec<Invalid>) {

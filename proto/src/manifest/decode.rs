@@ -1,4 +1,4 @@
-//! From a manifest to a message, with Kubernetes' schema as the judge of its fields.
+//! Decodes a manifest into a message, validating its fields against the Kubernetes schema.
 
 use crate::manifest::{endpoints, kind_by_name, overlay, render, schema, slices};
 use crate::model::Invalid;
@@ -6,19 +6,19 @@ use crate::v1::{Kind, Object, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// A manifest as a message.
+/// A decoded manifest.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded {
-    /// The object, as given: not defaulted.
+    /// The object, without defaults applied.
     pub object: Object,
-    /// Paths of fields that Kubernetes' schema doesn't have; they are not in the object.
+    /// Paths of the fields that are not in the Kubernetes schema. They are omitted from `object`.
     pub unknown: Vec<String>,
 }
 
 /// Decodes one document.
 ///
 /// # Errors
-/// What is wrong with it, with its path.
+/// Returns the problems, with their field paths, if the kind is unsupported or a field has the wrong type.
 pub fn decode(value: &Value) -> Result<Decoded, Vec<Invalid>> {
     let kind = kind_of(value)?;
     check_revision(value)?;
@@ -31,10 +31,10 @@ pub fn decode(value: &Value) -> Result<Decoded, Vec<Invalid>> {
     Ok(Decoded { object: message(kind, value)?, unknown })
 }
 
-/// Decodes what was made of documents that [`decode`] took: their fields aren't judged again.
+/// Decodes the result of merging documents that [`decode`] has accepted, without repeating the schema check.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns the problems if the kind is unsupported or a field has the wrong type.
 pub fn decode_merged(mut value: Value) -> Result<Object, Vec<Invalid>> {
     let kind = kind_of(&value)?;
     check_revision(&value)?;
@@ -42,7 +42,7 @@ pub fn decode_merged(mut value: Value) -> Result<Object, Vec<Invalid>> {
     message(kind, value)
 }
 
-/// Drops what nobody reads: null fields, and those of the server's bookkeeping.
+/// Removes null fields and server-managed metadata (`managedFields` and `selfLink`).
 fn drop_unread(value: &mut Value) {
     drop_nulls(value);
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -51,9 +51,9 @@ fn drop_unread(value: &mut Value) {
     }
 }
 
-/// The message of a manifest whose fields are all known.
+/// Converts a manifest that has no unknown fields into a message.
 fn message(kind: Kind, mut value: Value) -> Result<Object, Vec<Invalid>> {
-    // Ours has the revision as a number.
+    // The message stores the revision as a number.
     if let Some(revision) = value.pointer_mut("/metadata/resourceVersion") {
         *revision = revision.as_str().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0).into();
     }
@@ -119,7 +119,7 @@ fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
     T::deserialize(value).map_err(|error| vec![Invalid::of_type("<document>", &error.to_string())])
 }
 
-/// Keeps what the message can't say.
+/// Stores the fields of `manifest` that the message cannot represent in the object's `extra_json`.
 fn with_overlay(mut object: Object, mut whole: Value) -> Object {
     if let Some(map) = whole.as_object_mut() {
         map.remove("apiVersion");
@@ -138,7 +138,7 @@ fn with_overlay(mut object: Object, mut whole: Value) -> Object {
     object
 }
 
-/// A null field is an absent one, whatever its type.
+/// Recursively removes null fields, which are equivalent to absent ones.
 fn drop_nulls(value: &mut Value) {
     if let Value::Object(map) = value {
         map.retain(|_, inner| {
@@ -150,7 +150,7 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-/// Removes the field at a path such as `spec.ports[0].portz`; paths come from `schema`.
+/// Removes the field at a path from the schema check, such as `spec.ports[0].portz`.
 fn remove(value: &mut Value, path: &str) {
     let mut place = value;
     let steps: Vec<Step> = steps(place, path);
@@ -175,7 +175,7 @@ enum Step {
     Index(usize),
 }
 
-/// Splits a path by walking the document: a key may itself hold dots.
+/// Splits a path into steps by walking the document, because keys may contain dots.
 fn steps(root: &Value, path: &str) -> Vec<Step> {
     let (mut steps, mut place, mut rest) = (Vec::new(), root, path);
     while !rest.is_empty() {

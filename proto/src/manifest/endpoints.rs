@@ -1,4 +1,4 @@
-//! The record in the form of v1 Endpoints: subsets.
+//! Conversion between the stored [`Endpoints`] record and the subsets of a v1 Endpoints manifest.
 
 use crate::manifest::render::json;
 use crate::model::Invalid;
@@ -64,7 +64,7 @@ struct Manifest {
     subsets: Vec<Subset>,
 }
 
-/// A hand-written record from a v1 Endpoints manifest.
+/// Decodes a v1 Endpoints manifest into a client-written record.
 pub fn from_json(value: &Value) -> Result<Endpoints, Vec<Invalid>> {
     let manifest: Manifest =
         serde_json::from_value(value.clone()).map_err(|error| vec![Invalid::of_type("subsets", &error.to_string())])?;
@@ -84,7 +84,7 @@ pub fn from_json(value: &Value) -> Result<Endpoints, Vec<Invalid>> {
             endpoints.extend(addresses.into_iter().map(|address| from_address(address, ready, &ports)));
         }
     }
-    // One address in two subsets is one endpoint with the ports of both, if it is as ready in both.
+    // An address that appears in several subsets with the same readiness becomes one endpoint with all their ports.
     let mut merged: BTreeMap<(String, String, bool), Endpoint> = BTreeMap::new();
     for endpoint in endpoints {
         let key = (endpoint.address.clone(), endpoint.pod_name.clone(), endpoint.ready);
@@ -132,8 +132,8 @@ pub(super) fn to_port(port: &EndpointPort) -> Port {
     }
 }
 
-/// The v1 form: subsets by port set, sorted, as Kubernetes' RepackSubsets makes them. What terminates and isn't wanted
-/// all the same is left out, and so is what is of a dual-stack service's second family.
+/// Renders a record as v1 Endpoints, with sorted subsets grouped by port set like Kubernetes' RepackSubsets. Omits
+/// terminating endpoints that are not ready, and the endpoints of a dual-stack Service's secondary family.
 pub fn to_json(record: &Endpoints) -> Value {
     let metadata = record.metadata.clone().unwrap_or_default();
     let mut groups: BTreeMap<Vec<Port>, BTreeMap<&str, Vec<&Endpoint>>> = BTreeMap::new();
@@ -162,7 +162,7 @@ pub fn to_json(record: &Endpoints) -> Value {
     value
 }
 
-/// The address family of an endpoint, as Kubernetes calls it.
+/// Returns the Kubernetes name of an endpoint's IP family.
 pub(super) fn family_of(endpoint: &Endpoint) -> &'static str {
     if endpoint.address.contains(':') { "IPv6" } else { "IPv4" }
 }
@@ -182,8 +182,8 @@ fn to_address(endpoint: &Endpoint, namespace: &str) -> Address {
     }
 }
 
-/// Of endpoints with one address and the same ports: all, as pods may share an address; but once, if a slice gives it too. The
-/// one that is ready counts, as it does for nodes.
+/// Deduplicates endpoints that have the same address and ports. If none comes from a slice, all are kept, because pods
+/// may share an address. Otherwise one is kept, preferring a ready one as nodes do.
 fn shown(same: Vec<&Endpoint>) -> Vec<&Endpoint> {
     if same.iter().all(|endpoint| endpoint.slice.is_empty()) {
         return same;

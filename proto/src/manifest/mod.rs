@@ -1,7 +1,9 @@
-//! Manifests: YAML and JSON documents, what they say as messages, and back.
+//! Conversion between manifests (YAML or JSON documents) and protobuf messages. All functions are pure and never panic.
 //!
-//! Laws: `decode(render(o))` is `o`; `render(decode(m))` has every field of a manifest that Kubernetes' schema knows; a
-//! three-way merge applied twice is applied once. Pure; no panic on any input.
+//! Invariants:
+//! - `decode(render(o))` equals `o`.
+//! - `render(decode(m))` has every field of `m` that is in the Kubernetes schema.
+//! - A three-way merge is idempotent.
 
 mod decode;
 mod documents;
@@ -23,7 +25,7 @@ pub use slices::{record_of_slice, render_slices};
 
 use crate::v1::Kind;
 
-/// The kind of this API name, as manifests write it.
+/// Returns the [`Kind`] for the value of a manifest's `kind` field.
 #[must_use]
 pub fn kind_by_name(name: &str) -> Option<Kind> {
     Kind::ALL.into_iter().find(|kind| kind.title() == name)

@@ -1,22 +1,23 @@
-//! A document as it is written: its value, and which fields it has more than once. The last one counts, as in Kubernetes.
+//! Parses a document while recording its duplicate fields. As in Kubernetes, the last occurrence wins.
 //!
-//! Laws: the value is what `Value` alone would be of JSON; what is noted is bounded, whatever the document.
+//! Invariants: for JSON, the value equals the result of parsing into [`Value`]; the size of the recorded paths is
+//! bounded for any input.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// Fields that are noted, at most (as Kubernetes does).
+/// Maximum number of duplicate fields recorded, as in Kubernetes.
 const MOST: usize = 100;
-/// Bytes of a noted path.
+/// Maximum length of a recorded path, in bytes.
 const LONGEST: usize = 1024;
 
-/// A document with its notes.
+/// A parsed document and the paths of its duplicate fields.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Noted {
-    /// What it says.
+    /// The document's content.
     pub value: Value,
-    /// Paths of fields that it has more than once, such as `spec.ports[0].port`.
+    /// Paths of the fields that occur more than once, such as `spec.ports[0].port`.
     pub duplicates: Vec<String>,
 }
 
@@ -28,7 +29,7 @@ impl Noted {
         }
     }
 
-    /// Notes what is below a field or an item.
+    /// Records the duplicates found inside a field or list item, prefixing their paths with `step`.
     fn note_below(&mut self, step: &str, below: Vec<String>) {
         let step = step.get(..step.floor_char_boundary(LONGEST)).unwrap_or(step);
         for path in below {
@@ -130,14 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn the_last_of_two_fields_counts_and_both_are_noted_once() {
+    fn last_duplicate_wins_and_path_is_recorded_once() {
         let noted = read(r#"{"a": {"b": 1, "b": 2, "b": 3}, "l": [{}, [{"c": null, "c": 1.5}]], "a.b": 1, "a": "x"}"#);
         assert_eq!(noted.value, json!({"a": "x", "l": [{}, [{"c": 1.5}]], "a.b": 1}));
         assert_eq!(noted.duplicates, ["a.b", "l[1][0].c", "a"]);
     }
 
     #[test]
-    fn what_is_noted_is_bounded() {
+    fn recorded_duplicates_are_bounded() {
         let twice = |name: &str| format!("\"{name}\": 1, \"{name}\": 1");
         let many = (0..1_000).map(|at| twice(&at.to_string())).collect::<Vec<_>>().join(", ");
         let noted = read(&format!("{{\"{}\": {{{many}}}, {}}}", "é".repeat(100_000), twice("z")));

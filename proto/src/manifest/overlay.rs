@@ -1,10 +1,11 @@
-//! What a manifest says beyond our messages, as a JSON overlay: objects by key, arrays by index (null = nothing here).
+//! JSON overlays, which hold the manifest fields that the typed messages do not have. Objects are matched by key and
+//! arrays by index, with null for an item that has no extra fields.
 //!
-//! Law: `join(ours, difference(whole, ours)) == whole`, for the parts of `whole` that `ours` doesn't contradict.
+//! Invariant: `join(base, difference(full, base)) == full`, wherever `base` does not contradict `full`.
 
 use serde_json::{Map, Value};
 
-/// What `whole` has and `ours` has not. `None` = nothing.
+/// Returns the fields of `full` that `base` lacks, or `None` if there are none.
 pub fn difference(whole: &Value, ours: &Value) -> Option<Value> {
     match (whole, ours) {
         (Value::Object(whole), Value::Object(ours)) => {
@@ -30,7 +31,7 @@ pub fn difference(whole: &Value, ours: &Value) -> Option<Value> {
     }
 }
 
-/// The same value with the keys of every object in order: equal contents are equal texts.
+/// Recursively sorts object keys, so that equal values serialize to the same text.
 #[must_use]
 pub fn canonical(value: Value) -> Value {
     match value {
@@ -45,7 +46,8 @@ pub fn canonical(value: Value) -> Value {
     }
 }
 
-/// An overlay's text with one of its fields (`status`, say) as another overlay has it. What is no overlay counts as empty.
+/// Returns `overlay` with the top-level `field`, such as `status`, taken from `other`. Input that is not a JSON object
+/// is treated as empty.
 #[must_use]
 pub fn with_part_of(overlay: &str, other: &str, part: &str) -> String {
     if overlay.is_empty() && other.is_empty() {
@@ -65,7 +67,7 @@ pub fn with_part_of(overlay: &str, other: &str, part: &str) -> String {
     if fields.is_empty() { String::new() } else { canonical(Value::Object(fields)).to_string() }
 }
 
-/// `ours` with what the overlay adds; where both say something, ours counts.
+/// Merges `overlay` into `base`. On a conflict, `base` wins.
 pub fn join(ours: &mut Value, overlay: &Value) {
     match (ours, overlay) {
         (Value::Object(ours), Value::Object(overlay)) => {
@@ -92,9 +94,9 @@ mod tests {
     use super::with_part_of;
 
     #[test]
-    fn a_part_of_an_overlay_is_that_of_another() {
+    fn replaces_top_level_field_from_other_overlay() {
         let check = |overlay: &str, other: &str, expected: &str| {
-            assert_eq!(with_part_of(overlay, other, "status"), expected, "{overlay} with that of {other}");
+            assert_eq!(with_part_of(overlay, other, "status"), expected, "{overlay} with the status of {other}");
         };
         check("", "", "");
         check(r#"{"spec":{"a":1}}"#, "", r#"{"spec":{"a":1}}"#);

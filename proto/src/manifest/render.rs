@@ -1,11 +1,11 @@
-//! From a message to its manifest, in Kubernetes' form.
+//! Renders a message as a Kubernetes manifest.
 
 use crate::manifest::{endpoints, overlay};
 use crate::v1::{Object, object};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// The whole manifest: apiVersion, kind, and every field, the ones that Fairlead doesn't read included.
+/// Renders the complete manifest: `apiVersion`, `kind` and all fields, including those stored in `extra_json`.
 #[must_use]
 pub fn render(object: &Object) -> Value {
     let mut manifest = Map::new();
@@ -26,7 +26,7 @@ pub fn render(object: &Object) -> Value {
     Value::Object(manifest)
 }
 
-/// The fields that our messages carry.
+/// Renders only the message's typed fields, without `extra_json`.
 pub fn fields(object: &Object) -> Value {
     match &object.kind {
         None => Value::Object(Map::new()),

@@ -1,4 +1,4 @@
-//! Kubernetes' own schema as the judge of fields: what its types skip is unknown.
+//! Checks manifests against the Kubernetes schema. A field is unknown if the `k8s_openapi` types ignore it.
 
 use crate::model::Invalid;
 use crate::v1::Kind;
@@ -8,13 +8,14 @@ use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::Value;
 
-/// Fields of a document beyond which the place of a wrong type isn't looked for: each costs a decoding.
+/// Maximum number of fields in a document for which a type error is located. The search decodes the document once per
+/// candidate field.
 const MAX_SEARCHED: usize = 1_000;
 
-/// Paths of the fields that a kind's schema doesn't have.
+/// Returns the paths of the fields that are not in the schema of `kind`.
 ///
 /// # Errors
-/// A field of the wrong type.
+/// Returns the problem if a field has the wrong type.
 pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Invalid> {
     match kind {
         Kind::Namespace => skipped::<core::Namespace>(manifest),
@@ -38,7 +39,7 @@ fn skipped<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, Invalid
     read.map(|_| skipped).map_err(|error| wrong_type::<T>(manifest, &error.to_string()))
 }
 
-/// As Kubernetes writes it: `spec.ports[0].portz`.
+/// Appends `path` in Kubernetes notation, such as `spec.ports[0].portz`.
 fn write_path(path: &Path<'_>, text: &mut String) {
     match path {
         Path::Root => {}
@@ -65,8 +66,9 @@ fn wrong_type<T: DeserializeOwned>(manifest: &Value, message: &str) -> Invalid {
     Invalid::of_type(field, message)
 }
 
-/// serde_json says what is wrong but not where: it is the field without which the rest decodes. With several wrong ones
-/// it is what they have in common, empty for the whole document.
+/// Returns the path of the field that has the wrong type, which serde_json does not report. It is the field whose
+/// removal lets the document decode. If several fields are wrong, returns their common ancestor, which is empty for the
+/// root.
 fn place<T: DeserializeOwned>(manifest: &Value) -> String {
     let decodes = |value: Value| T::deserialize(value).is_ok();
     let (mut path, mut pointer) = (String::new(), String::new());

@@ -1,4 +1,5 @@
-//! EndpointSlices (discovery.k8s.io/v1) that are rendered from a record. What hand-written ones give it is not rendered again.
+//! Generates EndpointSlices (discovery.k8s.io/v1) from an [`Endpoints`] record. Endpoints that come from client-written
+//! slices are not included.
 
 use crate::manifest::endpoints::{Port, family_of, to_port};
 use crate::v1::{Endpoint, Endpoints};
@@ -6,20 +7,23 @@ use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 
-/// Endpoints in one slice (Kubernetes' default).
+/// Maximum number of endpoints in a generated slice (Kubernetes' default).
 const SLICE: usize = 100;
-/// Between a record's name and the letters that tell its slices apart. Nobody else may name a slice so: a rendered one and a
-/// hand-written one never have the same name.
+/// Separates the record's name from the suffix in a generated slice's name. Clients may not use names of this form, so
+/// generated and client-written slices never collide.
 const MARK: &str = "-fl-";
-/// Those letters.
+/// Length of the suffix in a generated slice's name.
 const LETTERS: usize = 5;
-/// Label of v1 Endpoints whose writer wants no slices of them (with the value "true").
+/// The label that, if set to "true" on v1 Endpoints, disables their generated slices.
 const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
-/// Kubernetes' alphabet of generated names.
+/// The characters that Kubernetes uses in generated names.
 const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
-/// The record as EndpointSlices: one a port set and address family, at most 100 endpoints each, with stable names; an
-/// empty record has one placeholder, one a family of a dual-stack service, unless nobody wrote it. Whoever wrote it may want none.
+/// Generates a record's EndpointSlices. They are grouped by port set and IP family, and have stable names and at most
+/// 100 endpoints each.
+///
+/// An empty record gets one empty placeholder slice, as does each empty family of a dual-stack Service. A record gets
+/// no slices if it exists only for client-written ones or if its writer set the skip-mirror label.
 #[must_use]
 pub fn render_slices(record: &Endpoints) -> Vec<Value> {
     if record.from_slices || is_unmirrored(record) {
@@ -49,7 +53,8 @@ pub fn render_slices(record: &Endpoints) -> Vec<Value> {
     slices
 }
 
-/// Derived ones are no mirrors: the label came from their service, and Kubernetes slices them whatever it says.
+/// Returns whether the skip-mirror label applies. Derived records inherit their labels from the Service and, as in
+/// Kubernetes, get slices regardless.
 fn is_unmirrored(record: &Endpoints) -> bool {
     let labels = record.metadata.as_ref().map(|metadata| &metadata.labels);
     !record.derived && labels.and_then(|labels| labels.get(SKIP_MIRROR)).is_some_and(|value| value == "true")
@@ -82,7 +87,7 @@ fn slice(record: &Endpoints, group: (&str, &[Port]), part: (usize, &[&Endpoint])
     })
 }
 
-/// A slice's port says its name even if that is empty.
+/// Renders a port. Unlike in v1 Endpoints, the name is present even if it is empty.
 fn slice_port(port: &Port) -> Value {
     let mut value = json!({"name": port.name, "port": port.port, "protocol": port.protocol});
     if let Some(protocol) = &port.app_protocol {
@@ -109,20 +114,20 @@ fn slice_endpoint(endpoint: &Endpoint, namespace: &str) -> Value {
     value
 }
 
-/// Letters from a hash.
+/// Derives a name suffix from the hash of `seed`.
 fn suffix(seed: &str) -> String {
     let bytes = Sha256::digest(seed.as_bytes());
     bytes.iter().take(LETTERS).map(|byte| char::from(ALPHABET[usize::from(*byte) % ALPHABET.len()])).collect()
 }
 
-/// The record that a slice of this name is rendered from, if any is; `None` = nobody's but a client's.
+/// Returns the record's name if `name` has the form of a generated slice's name, or `None` if clients may use it.
 #[must_use]
 pub fn record_of_slice(name: &str) -> Option<&str> {
     let (record, letters) = name.rsplit_once(MARK)?;
     (letters.len() == LETTERS && letters.bytes().all(|letter| ALPHABET.contains(&letter))).then_some(record)
 }
 
-/// What older versions of the API said about an endpoint's place is dropped without a word, as Kubernetes does.
+/// Silently removes the `deprecatedTopology` field of each endpoint, as Kubernetes does.
 pub(super) fn drop_topology(manifest: &mut Value) {
     let endpoints = manifest.get_mut("endpoints").and_then(Value::as_array_mut);
     for endpoint in endpoints.into_iter().flatten().filter_map(Value::as_object_mut) {

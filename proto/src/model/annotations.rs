@@ -1,61 +1,66 @@
-//! Annotations in the `fairlead.io/` domain: what Kubernetes' schema has no field for. Their names, values and checks.
+//! Names, values and validation of the `fairlead.io/` annotations, which configure features that have no field in the
+//! Kubernetes schema.
 //!
-//! An unknown one in our domain is refused: it is a misspelt wish, and silence would be a wrong answer to it.
+//! Unknown annotations with this prefix are rejected, so that a typo is not silently ignored.
 
 use crate::model::Invalid;
 use crate::v1::{Kind, ObjectMeta};
 
-/// The domain.
+/// The prefix of these annotations.
 pub const DOMAIN: &str = "fairlead.io/";
-/// On a Pod: its share of new connections, 0 to 1000; 1 if absent. 0 gets none, and keeps those it has.
+/// Pod annotation: its relative share of new connections, from 0 to 1000. The default is 1. With 0, the pod gets no new
+/// connections but keeps existing ones.
 pub const WEIGHT: &str = "fairlead.io/weight";
-/// On a Service: time over which an endpoint that became ready comes up to its full share, as `30s` or `2m`.
+/// Service annotation: the duration, such as `30s` or `2m`, over which a newly ready endpoint ramps up to its full
+/// share.
 pub const SLOW_START: &str = "fairlead.io/slow-start";
-/// On a Service: how an endpoint is chosen, by the name of IPVS' scheduler.
+/// Service annotation: the load-balancing algorithm, as an IPVS scheduler name.
 pub const SCHEDULER: &str = "fairlead.io/scheduler";
-/// On a Node, `true`: it is being drained. Its pods' endpoints are as if the pods terminated: they get nothing new while any
-/// other is ready, and keep what they have.
+/// Node annotation: `true` drains the node. Its endpoints are treated as terminating, so they keep existing connections
+/// and get no new ones while any other endpoint is ready.
 pub const DRAIN: &str = "fairlead.io/drain";
 
-/// Greatest weight.
+/// Maximum value of [`WEIGHT`].
 pub const MOST_WEIGHT: u32 = 1_000;
-/// Longest slow start, seconds.
+/// Maximum value of [`SLOW_START`], in seconds.
 pub const LONGEST_SLOW_START: u32 = 3_600;
 
-/// How an endpoint is chosen. Every mode balances by weight where it doesn't know the scheduler; `mh` is consistent in
-/// modes ipvs and nftables.
+/// A load-balancing algorithm. A data plane that does not support the requested one balances by weight. Consistent
+/// hashing (`mh`) is supported by IPVS and nftables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Scheduler {
-    /// In turn.
+    /// Round robin.
     RoundRobin,
-    /// In turn, by weight.
+    /// Weighted round robin.
     WeightedRoundRobin,
-    /// To the one with the fewest connections.
+    /// Picks the endpoint with the fewest connections.
     LeastConnection,
-    /// The same, by weight.
+    /// Picks the endpoint with the fewest connections relative to its weight.
     WeightedLeastConnection,
-    /// By locality of the destination.
+    /// Locality-based least connection, keyed by destination address.
     LocalityLeastConnection,
-    /// The same, with replicas.
+    /// Locality-based least connection with replication.
     LocalityReplicated,
-    /// By a hash of the destination.
+    /// Picks an endpoint by a hash of the destination address.
     DestinationHashing,
-    /// By a hash of the source.
+    /// Picks an endpoint by a hash of the source address.
     SourceHashing,
-    /// To the one with the shortest delay to be expected.
+    /// Picks the endpoint with the shortest expected delay.
     ShortestDelay,
-    /// To an idle one, else by shortest delay.
+    /// Picks an idle endpoint if there is one, otherwise the one with the shortest expected delay.
     NeverQueue,
-    /// To the greatest weight that is up.
+    /// Picks the available endpoint with the highest weight.
     WeightedFailover,
-    /// The same, on to the next once it has as many connections as its weight.
+    /// Picks the endpoint with the highest weight until its connection count reaches its weight, then overflows to the
+    /// next.
     WeightedOverflow,
-    /// Maglev: by a hash of the source that moves few clients when endpoints change (Eisenbud et al., NSDI 2016).
+    /// Maglev consistent hashing of the source, which moves few clients when endpoints change (Eisenbud et al., NSDI
+    /// 2016).
     Maglev,
 }
 
 impl Scheduler {
-    /// All, with the names that IPVS gives them.
+    /// All schedulers, with their IPVS names.
     pub const ALL: [(Self, &'static str); 13] = [
         (Self::RoundRobin, "rr"),
         (Self::WeightedRoundRobin, "wrr"),
@@ -72,26 +77,26 @@ impl Scheduler {
         (Self::Maglev, "mh"),
     ];
 
-    /// IPVS' name.
+    /// Returns the scheduler's IPVS name.
     #[must_use]
     pub fn name(self) -> &'static str {
         Self::ALL.iter().find(|(one, _)| *one == self).map_or("rr", |(_, name)| name)
     }
 
-    /// By IPVS' name.
+    /// Returns the scheduler with the given IPVS name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.iter().find(|(_, one)| *one == name).map(|(scheduler, _)| *scheduler)
     }
 }
 
-/// A weight as written.
+/// Parses the value of [`WEIGHT`]. Returns `None` if it is malformed or out of range.
 #[must_use]
 pub fn parse_weight(text: &str) -> Option<u32> {
     text.parse().ok().filter(|weight| *weight <= MOST_WEIGHT)
 }
 
-/// A time as written, in seconds.
+/// Parses the value of [`SLOW_START`] into seconds. Returns `None` if it is malformed or out of range.
 #[must_use]
 pub fn parse_slow_start(text: &str) -> Option<u32> {
     let (number, unit) = match (text.strip_suffix('s'), text.strip_suffix('m')) {
@@ -102,7 +107,7 @@ pub fn parse_slow_start(text: &str) -> Option<u32> {
     number.parse::<u32>().ok()?.checked_mul(unit).filter(|seconds| *seconds <= LONGEST_SLOW_START)
 }
 
-/// Checks what an object of a kind says in our domain.
+/// Validates an object's `fairlead.io/` annotations.
 pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) {
     let known: &[&str] = match kind {
         Kind::Pod => &[WEIGHT],
@@ -119,13 +124,13 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
             }
             WEIGHT if parse_weight(value).is_none() => "must be a whole number between 0 and 1000".to_owned(),
             SLOW_START if parse_slow_start(value).is_none() => {
-                "must be a time such as 30s or 2m, at most 60m".to_owned()
+                "must be a duration such as 30s or 2m, at most 60m".to_owned()
             }
             SCHEDULER if Scheduler::named(value).is_none() => {
                 let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
                 format!("must be one of {}", names.join(", "))
             }
-            DRAIN if value != "true" => "must be true, or the annotation absent".to_owned(),
+            DRAIN if value != "true" => "must be \"true\"; remove the annotation to stop draining".to_owned(),
             _ => continue,
         };
         problems.push(Invalid::invalid(field, value, &problem));
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_checked_and_typos_refused() {
+    fn validates_values_and_rejects_unknown_keys() {
         for (kind, key, value) in [
             (Kind::Pod, WEIGHT, "0"),
             (Kind::Pod, WEIGHT, "1000"),
@@ -175,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn schedulers_are_found_by_their_names() {
+    fn scheduler_names_round_trip() {
         for (scheduler, name) in Scheduler::ALL {
             assert_eq!((Scheduler::named(name), scheduler.name()), (Some(scheduler), name));
         }

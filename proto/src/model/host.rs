@@ -9,19 +9,19 @@ use prost::Message as _;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Conditions per report.
+/// Maximum number of conditions per report.
 pub const MAX_CONDITIONS: usize = 16;
-/// Overlapping networks per host.
+/// Maximum number of overlapping networks per host.
 pub const MAX_OVERLAPS: usize = 256;
-/// Secondary addresses per report.
+/// Maximum number of secondary addresses per report.
 pub const MAX_ADDRESSES: usize = 32;
-/// Services named by one condition. A list of this length may be truncated.
+/// Maximum number of Services named by one condition. A list of this length may have been truncated.
 pub const MAX_SERVICES: usize = 100;
-/// Bytes of a condition's message, and of its fix.
+/// Maximum length in bytes of a condition's message, and of its fix.
 const MAX_TEXT: usize = 1_024;
-/// Bytes of a condition's type, and of its reason.
+/// Maximum length in bytes of a condition's type, and of its reason.
 const MAX_IDENTIFIER: usize = 63;
-/// Bytes of a network's description, and of a Service's `namespace/name`.
+/// Maximum length in bytes of a network's description, and of a Service's `namespace/name`.
 const MAX_NAME: usize = 128;
 /// Node conditions that only the servers set.
 const RESERVED_TYPES: [&str; 2] = ["Ready", "PodCIDRConflict"];
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_entries_are_dropped_and_the_others_kept() {
+    fn drops_invalid_entries_and_keeps_valid_ones() {
         let odd = HostCondition { state: 77, reason: "two words".into(), message: "a\n\x1b[2J".into(), ..named("A") };
         let addresses =
             ["fd00:0::1", "x", "127.0.0.1", "fe80::1", "0.0.0.0", "224.0.0.1", "::ffff:10.0.0.1", "10.0.0.2"];
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_report_is_cut_to_the_limits() {
+    fn truncates_oversized_report() {
         let long = format!("x{}", "é".repeat(2_000));
         let condition = |index| HostCondition {
             message: long.clone(),

@@ -1,7 +1,9 @@
 //! Label and field selectors, with apimachinery's grammar.
 //!
-//! `a=b`, `a==b`, `a!=b`, `a in (x,y)`, `a notin (x)`, `a`, `!a`, `a>1`, `a<2`, joined by commas. `notin` and `!=` match
-//! what lacks the key. A selector is displayed in its plainest form. Law: what is displayed is read back equal.
+//! A label selector is a comma-separated list of `a=b`, `a==b`, `a!=b`, `a in (x,y)`, `a notin (x)`, `a`, `!a`, `a>1`
+//! and `a<2`. `notin` and `!=` also match objects that lack the key. Selectors are displayed in their simplest form.
+//!
+//! Invariant: parsing a displayed selector yields an equal selector.
 
 use crate::v1::{Event, Kind, Object};
 use std::collections::BTreeMap;
@@ -38,10 +40,10 @@ impl Requirement {
 }
 
 impl LabelSelector {
-    /// Parses a selector.
+    /// Parses a label selector.
     ///
     /// # Errors
-    /// What is wrong, as apimachinery words it.
+    /// Returns apimachinery's error message if `text` is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut parser = Parser { rest: text };
         let mut requirements = Vec::new();
@@ -61,12 +63,13 @@ impl LabelSelector {
         Ok(Self(requirements))
     }
 
-    /// Texts that every matching object has in it.
+    /// Returns strings that every matching object must contain, so that encoded objects can be filtered without
+    /// decoding.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
         self.0.iter().flat_map(Requirement::texts).flatten().map(String::as_str)
     }
 
-    /// True if labels meet every requirement.
+    /// Returns whether `labels` satisfy every requirement.
     #[must_use]
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.0.iter().all(|requirement| requirement.matches(labels.get(&requirement.key)))
@@ -225,17 +228,18 @@ impl Parser<'_> {
 pub struct FieldSelector(Vec<(String, bool, String)>);
 
 impl FieldSelector {
-    /// Texts that every matching object has in it.
+    /// Returns strings that every matching object must contain, so that encoded objects can be filtered without
+    /// decoding.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
-        // Other fields may have a value that isn't written out.
+        // Other fields may match through a value that is not stored literally, such as a default.
         let written = |term: &&(String, bool, String)| term.1 && ["metadata.name", "spec.nodeName"].contains(&&*term.0);
         self.0.iter().filter(written).map(|(_, _, value)| value.as_str())
     }
 
-    /// Parses a selector for a kind.
+    /// Parses a field selector for objects of `kind`.
     ///
     /// # Errors
-    /// `field label not supported: x`, or the syntax.
+    /// Returns Kubernetes' error message for a syntax error or an unsupported field.
     pub fn parse(kind: Kind, text: &str) -> Result<Self, String> {
         let mut terms = Vec::new();
         for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
@@ -255,7 +259,7 @@ impl FieldSelector {
         Ok(Self(terms))
     }
 
-    /// True if an object meets every term.
+    /// Returns whether `object` satisfies every term.
     #[must_use]
     pub fn matches(&self, object: &Object) -> bool {
         self.0.iter().all(|(field, equal, value)| (field_of(object, field) == *value) == *equal)
@@ -271,7 +275,7 @@ impl fmt::Display for FieldSelector {
     }
 }
 
-/// The fields that a kind may be selected by (Kubernetes' own).
+/// Returns the fields that objects of `kind` can be selected by, as in Kubernetes.
 fn supported(kind: Kind) -> &'static [&'static str] {
     match kind {
         Kind::Namespace => &["metadata.name", "status.phase"],
@@ -341,7 +345,7 @@ fn field_of(object: &Object, field: &str) -> String {
     }
 }
 
-/// Fields of an event, as pkg/registry/core/event's strategy names them.
+/// Returns the value of an Event's selectable field, as defined in Kubernetes' pkg/registry/core/event.
 fn event_field(object: &Object, event: &Event, field: &str) -> String {
     let about = event.involved_object.clone().unwrap_or_default();
     match field {
@@ -354,7 +358,7 @@ fn event_field(object: &Object, event: &Event, field: &str) -> String {
         "involvedObject.fieldPath" => about.field_path,
         "reason" => event.reason.clone(),
         "type" => event.r#type.clone(),
-        // Whoever reports in the newer way has no source.
+        // Events from the events.k8s.io API have `reportingComponent` instead of a source.
         "source" => Some(kept(object, "source.component", ""))
             .filter(|source| !source.is_empty())
             .unwrap_or_else(|| kept(object, "reportingComponent", "")),
@@ -362,7 +366,7 @@ fn event_field(object: &Object, event: &Event, field: &str) -> String {
     }
 }
 
-/// A field that Fairlead keeps without reading it, or Kubernetes' default.
+/// Returns a string field from the object's `extra_json`, or `default` if it is absent.
 fn kept(object: &Object, field: &str, default: &str) -> String {
     let extra: serde_json::Value = serde_json::from_str(object.extra_json()).unwrap_or_default();
     let found = extra.pointer(&format!("/{}", field.replace('.', "/")));
@@ -379,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn good_selectors_match_as_apimachinerys() {
+    fn label_selectors_match_like_apimachinery() {
         let web = labels(&[("app", "web"), ("tier", "front"), ("n", "5")]);
         let table = [
             ("", true),
@@ -408,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_selectors_are_refused() {
+    fn rejects_invalid_label_selectors() {
         for text in [
             "app=web,",
             ",app",
@@ -428,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_the_kinds_own() {
+    fn field_selectors_accept_only_supported_fields() {
         let mut service = crate::v1::Service::default();
         service.spec.get_or_insert_default().cluster_ip = "None".into();
         let object: Object = service.into();
@@ -445,7 +449,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_selected_by_fields_that_are_only_kept() {
+    fn selects_pods_by_extra_json_fields() {
         let mut pod = crate::v1::Pod::default();
         let matches = |pod: &crate::v1::Pod, text: &str| {
             FieldSelector::parse(Kind::Pod, text).unwrap().matches(&pod.clone().into())
@@ -458,7 +462,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[a-z!=<>(), \\PC]{0,40}") {
+        fn parsing_never_panics(text in "[a-z!=<>(), \\PC]{0,40}") {
             let _ = LabelSelector::parse(&text);
             let _ = FieldSelector::parse(Kind::Pod, &text);
         }

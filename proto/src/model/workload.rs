@@ -1,44 +1,45 @@
-//! Pods that stand for what runs on a host: how they are marked, as a kubelet marks the mirrors of its static pods.
+//! The annotations that mark a Pod as a host workload, modelled on the kubelet's mirror pods.
 //!
-//! An agent creates, changes and deletes pods with these marks that are bound to its own node, and no others; servers
-//! hold it to that.
+//! An agent may create, update and delete only pods that have these annotations and are bound to its own node. The
+//! servers enforce this.
 
 use crate::v1::Pod;
 use std::collections::BTreeMap;
 
-/// Kubernetes' annotation of where a static pod was found.
+/// Kubernetes' annotation for the source of a static pod. Holds a [`Source`] name.
 pub const SOURCE: &str = "kubernetes.io/config.source";
-/// Kubernetes' annotation that tells two forms of a static pod apart.
+/// Kubernetes' annotation for the hash of a static pod's definition.
 pub const HASH: &str = "kubernetes.io/config.hash";
-/// Kubernetes' annotation of a mirror: what drains nodes leaves such pods alone, as deleting them would be in vain.
+/// Kubernetes' annotation for mirror pods. Drain tools skip such pods, because they would be recreated.
 pub const MIRROR: &str = "kubernetes.io/config.mirror";
-/// The file, unit or container that a pod stands for.
+/// The annotation that names the file, unit or container that the pod represents.
 pub const ORIGIN: &str = "workload.fairlead.io/origin";
-/// The run of it: a restarted unit or container has another. Absent where nothing tells.
+/// The annotation that identifies a run of the unit or container, and changes on restart. Absent if the source has no
+/// such ID.
 pub const RUN: &str = "workload.fairlead.io/run";
-/// All of them.
+/// All workload annotations.
 pub const MARKS: [&str; 5] = [SOURCE, HASH, MIRROR, ORIGIN, RUN];
-/// Longest mark, bytes.
+/// Maximum length of a workload annotation's value, in bytes.
 pub const MAX_MARK: usize = 512;
 
-/// Where workloads are found. Of two with one name, that of the first source counts.
+/// A source of workloads. If two workloads have the same name, the earlier source wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Source {
-    /// A manifest in the agent's folder.
+    /// A manifest file in the agent's manifest directory.
     File,
-    /// A systemd unit with a section for it.
+    /// A systemd unit with a Fairlead section.
     Systemd,
-    /// A podman container with labels.
+    /// A Podman container with Fairlead labels.
     Podman,
-    /// A docker container with labels.
+    /// A Docker container with Fairlead labels.
     Docker,
 }
 
 impl Source {
-    /// All, the first one first.
+    /// All sources, in order of precedence.
     pub const ALL: [Self; 4] = [Self::File, Self::Systemd, Self::Podman, Self::Docker];
 
-    /// As the annotation has it.
+    /// Returns the source's name, as used in the [`SOURCE`] annotation.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -49,7 +50,7 @@ impl Source {
         }
     }
 
-    /// By its name.
+    /// Returns the source with the given name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.name() == name)
@@ -62,21 +63,21 @@ impl std::fmt::Display for Source {
     }
 }
 
-/// What the marks of a pod say.
+/// The parsed workload annotations of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark<'a> {
-    /// Where it was found.
+    /// The source in which the workload was discovered.
     pub source: Source,
-    /// Name within that source.
+    /// The name of the file, unit or container.
     pub origin: &'a str,
-    /// Which form of it the pod has.
+    /// The hash of the workload's definition.
     pub hash: &'a str,
-    /// Which run of it; empty if nothing tells.
+    /// The ID of the workload's current run; empty if the source has none.
     pub run: &'a str,
 }
 
 impl<'a> Mark<'a> {
-    /// Of a pod's annotations; `None`: it is no workload's.
+    /// Parses a pod's annotations. Returns `None` if the pod is not a workload.
     #[must_use]
     pub fn read(annotations: &'a BTreeMap<String, String>) -> Option<Self> {
         let get = |key: &str| annotations.get(key).map(String::as_str).filter(|value| !value.is_empty());
@@ -89,7 +90,7 @@ impl<'a> Mark<'a> {
         })
     }
 
-    /// Of a pod that is bound to a node; `None`: it is none of that node's workloads.
+    /// Parses the annotations of `pod`. Returns `None` unless it is a workload bound to `node`.
     #[must_use]
     pub fn of(pod: &'a Pod, node: &str) -> Option<Self> {
         let bound = pod.spec.as_ref().is_some_and(|spec| spec.node_name == node);
@@ -97,7 +98,8 @@ impl<'a> Mark<'a> {
     }
 }
 
-/// The marks among annotations: what a node is told of its pods'.
+/// Returns only the workload annotations, which are the ones sent to the pod's node. The result is empty if the pod is
+/// not a workload.
 #[must_use]
 pub fn marks(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     if Mark::read(annotations).is_none() {
@@ -110,25 +112,25 @@ pub fn marks(annotations: &BTreeMap<String, String>) -> BTreeMap<String, String>
         .collect()
 }
 
-/// What keeps a node from writing a pod as one of its workloads; `None`: nothing.
+/// Returns why `node` may not write `pod` as one of its workloads, or `None` if it may.
 #[must_use]
 pub fn refusal(pod: &Pod, node: &str) -> Option<String> {
     let metadata = pod.metadata.clone().unwrap_or_default();
     let bound = pod.spec.as_ref().map(|spec| spec.node_name.as_str()).unwrap_or_default();
     if node.is_empty() || bound != node {
-        return Some(format!("spec.nodeName is {bound:?}: node {node:?} may only write pods of its own"));
+        return Some(format!("spec.nodeName is {bound:?}, but node {node:?} may only write its own pods"));
     }
     if !metadata.name.ends_with(&format!("-{node}")) {
-        return Some(format!("a workload's pod is named after its node: NAME-{node}"));
+        return Some(format!("the name of a workload's pod must end with its node's name: NAME-{node}"));
     }
     if Mark::read(&metadata.annotations).is_none() {
-        return Some(format!("a node may only write pods that are marked as its workloads: {}", MARKS[..4].join(", ")));
+        return Some(format!("a node may only write pods that are marked as its workloads by these annotations: {}", MARKS[..4].join(", ")));
     }
     if MARKS.iter().any(|key| metadata.annotations.get(*key).is_some_and(|value| value.len() > MAX_MARK)) {
-        return Some(format!("a mark of a workload may have {MAX_MARK} bytes"));
+        return Some(format!("workload annotations must be at most {MAX_MARK} bytes long"));
     }
     let more = !metadata.finalizers.is_empty() || !metadata.owner_references.is_empty();
-    more.then(|| "a workload's pod has no finalizers and no owners".to_owned())
+    more.then(|| "a workload's pod must not have finalizers or owner references".to_owned())
 }
 
 #[cfg(test)]
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_writes_marked_pods_of_its_own_and_no_others() {
+    fn node_may_write_only_its_own_workload_pods() {
         assert_eq!(refusal(&pod("web-n1", "n1", |_| {}), "n1"), None);
         for (pod, node, part) in [
             (pod("web-n1", "n2", |_| {}), "n1", "nodeName"),
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_are_read_of_the_nodes_own_pods() {
+    fn parses_annotations_of_own_pods_only() {
         let own = pod("web-n1", "n1", |_| {});
         let mark = Mark::of(&own, "n1").unwrap();
         assert_eq!((mark.source, mark.origin, mark.run), (Source::File, "web.yaml", ""));

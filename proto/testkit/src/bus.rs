@@ -1,4 +1,4 @@
-//! A private bus daemon, and a stand-in for systemd on it: services that have a state, files and a user.
+//! A private D-Bus daemon and a fake systemd whose service units have a state, unit files and a user.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixStream;
@@ -11,22 +11,22 @@ use zbus::{Connection, connection::Builder, interface};
 
 const UNIT: &str = "org.freedesktop.systemd1.Unit";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
-/// The interface that tells of units.
+/// systemd's manager interface, which lists units and signals changes to them.
 pub const MANAGER: &str = "org.freedesktop.systemd1.Manager";
-/// Path of systemd.
+/// The object path of systemd's manager.
 pub const ROOT: &str = "/org/freedesktop/systemd1";
 
 type Listed = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
-/// A bus daemon that ends with the test.
+/// A `dbus-daemon` process that is stopped when dropped.
 pub struct Daemon {
     child: Child,
-    /// Its folder, also for units' files.
+    /// The daemon's directory. Tests also put unit files here.
     pub dir: tempfile::TempDir,
 }
 
 impl Daemon {
-    /// Starts one.
+    /// Starts a daemon and waits until it accepts connections.
     pub fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = format!(
@@ -46,30 +46,30 @@ impl Daemon {
         let mut command = Command::new("dbus-daemon");
         command.arg("--nofork").arg("--nopidfile").arg("--config-file").arg(dir.join("bus.conf"));
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        spawned.expect("the program dbus-daemon: deploy/build/packages.sh test installs it")
+        spawned.expect("failed to start dbus-daemon; install it with `deploy/build/packages.sh test`")
     }
 
     fn wait(&mut self) {
         let deadline = Instant::now() + Duration::from_secs(10);
-        // Its file is there before it listens.
+        // The socket file exists before the daemon listens on it.
         while UnixStream::connect(self.dir.path().join("bus")).is_err() {
-            assert!(Instant::now() < deadline, "no bus");
+            assert!(Instant::now() < deadline, "dbus-daemon did not start listening");
             std::thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Where it listens.
+    /// Returns the daemon's D-Bus address.
     pub fn address(&self) -> String {
         format!("unix:path={}", self.dir.path().join("bus").display())
     }
 
-    /// At the same address.
+    /// Starts a stopped daemon again at the same address.
     pub fn start_again(&mut self) {
         self.child = Self::spawn(self.dir.path());
         self.wait();
     }
 
-    /// It is gone, and everybody's connection with it.
+    /// Kills the daemon, which closes all connections to it.
     pub fn stop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -83,23 +83,23 @@ impl Drop for Daemon {
     }
 }
 
-/// A unit as systemd has it.
+/// The state of one unit in the fake systemd.
 #[derive(Clone, Default)]
 pub struct Fact {
-    /// `ActiveState`.
+    /// The `ActiveState` property.
     pub active: String,
-    /// Each byte of its invocation's id.
+    /// The byte that is repeated to form the `InvocationID` property.
     pub invocation: u8,
-    /// The unit's own file, and its drop-ins.
+    /// The unit file, followed by its drop-ins.
     pub files: Vec<PathBuf>,
-    /// `User`.
+    /// The `User` property.
     pub user: String,
 }
 
-/// Units by their names.
+/// Unit states by name, shared between a test and the fake systemd.
 pub type Facts = Arc<Mutex<BTreeMap<String, Fact>>>;
 
-/// Path of a unit.
+/// Returns the object path of a unit.
 pub fn path(name: &str) -> OwnedObjectPath {
     let escaped: String = name
         .bytes()
@@ -172,14 +172,14 @@ impl Service {
     }
 }
 
-/// A stand-in for systemd.
+/// A fake systemd.
 pub struct Systemd {
     connection: Connection,
     facts: Facts,
 }
 
 impl Systemd {
-    /// Comes onto a bus, with all its units.
+    /// Connects to the bus and serves `units`.
     pub async fn start(daemon: &Daemon, facts: Facts) -> Self {
         let builder = Builder::address(daemon.address().as_str()).unwrap();
         let builder = builder.serve_at(ROOT, Root(facts.clone())).unwrap();
@@ -188,7 +188,7 @@ impl Systemd {
         for name in names {
             systemd.serve(&name).await;
         }
-        // With the name it is found: by then, every unit is there.
+        // Request the bus name last, so that all units exist when clients discover the service.
         systemd.connection.request_name("org.freedesktop.systemd1").await.unwrap();
         systemd
     }
@@ -199,7 +199,7 @@ impl Systemd {
         server.at(path(name), Service(Unit(self.facts.clone(), name.to_owned()))).await.unwrap();
     }
 
-    /// A unit is there, or does something else, and systemd says so.
+    /// Adds or modifies a unit and emits the corresponding signal.
     pub async fn change(&self, name: &str, change: impl FnOnce(&mut Fact)) {
         let is_new = !self.facts.lock().unwrap().contains_key(name);
         if is_new {
@@ -224,7 +224,7 @@ impl Systemd {
         self.signal(path(name).as_str(), (PROPERTIES, "PropertiesChanged"), &(UNIT, changed, Vec::<&str>::new())).await;
     }
 
-    /// Sends a signal.
+    /// Emits a D-Bus signal.
     pub async fn signal<B: serde::Serialize + zbus::zvariant::DynamicType>(
         &self,
         path: &str,

@@ -1,4 +1,4 @@
-//! A node with two pods behind it and a client outside, as network namespaces; real sockets in them.
+//! A test network of namespaces with real sockets: a node, two pods behind it and an external client.
 
 use nix::sched::{CloneFlags, setns};
 use std::collections::BTreeMap;
@@ -9,12 +9,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// Longer than any answer takes here, shorter than a repeated first packet.
+/// How long to wait before treating a connection attempt as dropped. Longer than any response takes in this network,
+/// but shorter than TCP's first SYN retransmission.
 pub const SILENCE: Duration = Duration::from_millis(900);
 /// How long to wait for a response that is expected to arrive.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The node, its pods and the client, as namespaces; removed when dropped.
+/// The network namespaces of the node, its pods and the client. They are deleted on drop.
 pub struct Net {
     prefix: String,
 }
@@ -29,11 +30,11 @@ impl Net {
         for name in ["node", "pod1", "pod2", "out"] {
             sh(&format!("ip netns add {}", net.name(name)));
             sh(&format!("ip -n {} link set lo up", net.name(name)));
-            // No second's wait for link-local addresses to be found unique.
+            // Skip duplicate address detection, which delays link-local addresses by a second.
             sh(&format!("ip netns exec {} sysctl -qw net.ipv6.conf.default.accept_dad=0", net.name(name)));
         }
-        // A redirect would use up the ICMP allowance of the refusal that the tests wait for.
-        // And one datagram after the other is refused by ICMP, which is rationed.
+        // Tests wait for ICMP errors that reject consecutive datagrams, so disable ICMP rate limiting, and the
+        // redirects that would count against the limit.
         let quiet = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0 net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.default.send_redirects=0";
         sh(&format!(
             "ip netns exec {} sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1 {quiet}",
@@ -50,7 +51,8 @@ impl Net {
             for (namespace, link, ..) in &ends {
                 sh(&format!("ip -n {namespace} link set {link} up"));
             }
-            // After both ends are up: an IPv6 address that was there before answers its neighbours up to a second late.
+            // Add addresses after both ends are up. An IPv6 address added earlier answers neighbour solicitations up to
+            // a second late.
             for (namespace, link, ip, ip6) in &ends {
                 sh(&format!("ip -n {namespace} addr add {ip}/24 dev {link}"));
                 sh(&format!("ip -n {namespace} -6 addr add {ip6}/64 dev {link} nodad"));
@@ -87,7 +89,8 @@ impl Net {
         std::thread::scope(|scope| scope.spawn(enter_and_work).join().unwrap())
     }
 
-    /// A pod: answers TCP 8080 with "pod peer" and UDP 8053 with "pod", and gives back what it gets at TCP 8081.
+    /// Starts a pod's servers. TCP 8080 responds with the pod's name and the peer's address, UDP 8053 responds with the
+    /// pod's name, and TCP 8081 echoes its input.
     fn serve(&self, pod: &'static str) {
         let (tcp, echo, udp) = self.inside(pod, || {
             let listen = |port| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).unwrap();
@@ -121,12 +124,13 @@ impl Net {
         soon("the flow's conntrack entry is deleted", || sh(&list), String::is_empty);
     }
 
-    /// Connects so many times and counts the answers.
+    /// Opens `times` TCP connections from the namespace `from` to the address `to`, and counts each distinct response.
+    /// A rejected connection counts as "refused", and a timeout as "silence".
     pub fn ask(&self, from: &str, to: &str, times: usize) -> BTreeMap<String, usize> {
         self.ask_within(SILENCE, (from, to), times)
     }
 
-    /// The same with another patience.
+    /// Like [`Self::count_responses`], with a custom connect timeout.
     pub fn ask_within(&self, limit: Duration, (from, to): (&str, &str), times: usize) -> BTreeMap<String, usize> {
         let to: SocketAddr = to.parse().unwrap();
         self.inside(from, || {
@@ -174,7 +178,8 @@ fn require() {
     }
 }
 
-/// Asks until the answer is as wanted, for a while: flows are forgotten soon after the rules changed, not before.
+/// Polls until `is_expected` accepts the result, and returns it. Panics after [`PATIENCE`]. Needed because conntrack
+/// entries are deleted shortly after a rule change, not before it.
 pub fn soon<T: std::fmt::Debug>(what: &str, mut ask: impl FnMut() -> T, wanted: impl Fn(&T) -> bool) -> T {
     let begun = std::time::Instant::now();
     loop {

@@ -1,20 +1,20 @@
-//! What manifests may say, and how it comes back.
+//! Tests of manifest decoding and rendering.
 
 use super::*;
 
-/// Manifests as people write them.
+/// Returns realistic sample manifests.
 fn real() -> Vec<Value> {
     let text = include_str!("../real.yaml");
     manifest::documents(text).unwrap()
 }
 
 #[test]
-fn real_manifests_are_known_valid_and_come_back_whole() {
+fn sample_manifests_validate_and_round_trip() {
     assert!(real().len() >= 6);
     for value in real() {
         let decoded = manifest::decode(&value).unwrap();
         assert_eq!(decoded.unknown, Vec::<String>::new());
-        assert_eq!(manifest::decode_merged(value.clone()).unwrap(), decoded.object, "without judging its fields again");
+        assert_eq!(manifest::decode_merged(value.clone()).unwrap(), decoded.object, "decode_merged matches decode");
         let rendered = manifest::render(&decoded.object);
         contains(&rendered, &value, "");
         let again = manifest::decode(&rendered).unwrap();
@@ -30,12 +30,12 @@ fn real_manifests_are_known_valid_and_come_back_whole() {
         assert_eq!(validate_create(&once), Vec::new(), "{}", value["metadata"]["name"]);
         let mut twice = once.clone();
         default_object(&mut twice);
-        assert_eq!(twice, once, "defaulting twice is defaulting once");
+        assert_eq!(twice, once, "defaulting is idempotent");
     }
 }
 
 #[test]
-fn unknown_fields_are_named_by_path_and_left_out() {
+fn reports_and_drops_unknown_fields() {
     let mut value = pod(
         &json!({"containers": [{"name": "a", "image": "i", "portz": []}, {"name": "b", "image": "i", "imagePulPolicy": "x"}]}),
     );
@@ -49,7 +49,7 @@ fn unknown_fields_are_named_by_path_and_left_out() {
 }
 
 #[test]
-fn wrong_types_and_kinds_are_refused() {
+fn rejects_wrong_types_and_kinds() {
     for (value, says) in [
         (service(&json!({"ports": "x"})), "invalid type"),
         (service(&json!({"ports": [{"port": "x"}]})), "invalid type"),
@@ -70,7 +70,7 @@ fn wrong_types_and_kinds_are_refused() {
 }
 
 #[test]
-fn a_wrong_type_is_named_by_its_path() {
+fn type_error_reports_field_path() {
     for (value, path) in [
         (service(&json!({"ports": [{"port": 80}, {"port": "x"}]})), "spec.ports[1].port"),
         (service(&json!({"ports": [{"port": 99_999_999_999_u64}]})), "spec.ports[0].port"),
@@ -104,7 +104,7 @@ fn null_fields_are_absent() {
 }
 
 #[test]
-fn warnings_are_in_kubernetes_words() {
+fn warnings_match_kubernetes() {
     let table = [
         (
             json!({"clusterIP": "None", "externalIPs": ["192.0.2.1"], "sessionAffinity": "ClientIP"}),

@@ -1,4 +1,4 @@
-//! Kubernetes' rules as tables: manifest → problems, and the laws of defaulting and of the round trip.
+//! Table tests of Kubernetes' validation rules, and of the defaulting and round-trip invariants.
 
 use crate::convert::{
     default_object, normalize_update, validate_addressable, validate_create, validate_kept, validate_update, warnings,
@@ -31,13 +31,13 @@ fn problems(value: &Value) -> Vec<String> {
     validate_create(&object(value)).iter().map(ToString::to_string).collect()
 }
 
-/// Every field of `inner` is in `outer`.
+/// Asserts that `outer` contains every field of `inner`.
 fn contains(outer: &Value, inner: &Value, path: &str) {
     match (outer, inner) {
         (Value::Object(outer), Value::Object(inner)) => {
             for (key, value) in inner.iter().filter(|(_, value)| !value.is_null()) {
                 let path = format!("{path}.{key}");
-                contains(outer.get(key).unwrap_or_else(|| panic!("{path} is lost")), value, &path);
+                contains(outer.get(key).unwrap_or_else(|| panic!("{path} is missing")), value, &path);
             }
         }
         (Value::Array(outer), Value::Array(inner)) => {

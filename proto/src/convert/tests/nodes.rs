@@ -1,4 +1,4 @@
-//! Kubernetes' rules of nodes.
+//! Tests of Node defaulting and validation.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn node(spec: &Value) -> Value {
 }
 
 #[test]
-fn a_nodes_pod_range_has_two_forms_and_stays() {
+fn pod_cidr_is_defaulted_and_immutable() {
     for spec in [json!({"podCIDR": "10.244.1.0/24"}), json!({"podCIDRs": ["10.244.1.0/24"]})] {
         let old = object(&node(&spec));
         let of = old.as_node().unwrap().spec.clone().unwrap();

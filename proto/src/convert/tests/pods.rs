@@ -1,9 +1,9 @@
-//! Kubernetes' rules of pods.
+//! Tests of Pod defaulting and validation.
 
 use super::*;
 
 #[test]
-fn pods_have_kubernetes_problems() {
+fn pod_validation_errors_match_kubernetes() {
     let table = [
         (json!({}), "spec.containers: Required value"),
         (json!({"containers": [{"name": "a"}]}), "spec.containers[0].image: Required value"),
@@ -34,7 +34,7 @@ fn pods_have_kubernetes_problems() {
     }
     let old = object(&pod(&json!({"containers": [{"name": "a", "image": "i"}]})));
     let bound = object(&pod(&json!({"nodeName": "n1", "containers": [{"name": "a", "image": "other"}]})));
-    assert_eq!(validate_update(&bound, &old).len(), 0, "binding and another image");
+    assert_eq!(validate_update(&bound, &old).len(), 0, "setting the node and changing the image are allowed");
     let moved = object(&pod(&json!({"nodeName": "n2", "containers": [{"name": "a", "image": "i"}]})));
     assert!(
         validate_update(&moved, &bound)[0]
@@ -44,7 +44,7 @@ fn pods_have_kubernetes_problems() {
 }
 
 #[test]
-fn init_containers_run_one_by_one_and_may_share_a_host_port() {
+fn init_containers_may_share_host_port() {
     let ports = json!([{"containerPort": 80, "hostPort": 80}]);
     let one = |name: &str| json!({"name": name, "image": "i", "ports": ports});
     let apart = pod(&json!({"containers": [one("a")], "initContainers": [one("b"), one("c")]}));
@@ -54,7 +54,7 @@ fn init_containers_run_one_by_one_and_may_share_a_host_port() {
 }
 
 #[test]
-fn a_pods_status_is_checked() {
+fn validates_pod_status() {
     let mut value = pod(&json!({"containers": [{"name": "a", "image": "i"}]}));
     value["status"] = json!({"podIPs": [{"ip": "10.0.0.1"}, {"ip": "10.0.0.2"}], "phase": "Gone"});
     let found = problems(&value);
@@ -63,7 +63,7 @@ fn a_pods_status_is_checked() {
 }
 
 #[test]
-fn a_pods_address_changes_in_both_places_and_leads_somewhere() {
+fn normalizes_and_validates_pod_ip_updates() {
     let at = |status: Value| {
         let mut value = pod(&json!({"containers": [{"name": "a", "image": "i"}]}));
         value["status"] = status;
@@ -84,12 +84,12 @@ fn a_pods_address_changes_in_both_places_and_leads_somewhere() {
         let new = at(json!({"podIP": address}));
         let problems = validate_addressable(&new, Some(&old));
         assert!(problems.len() == 1 && problems[0].field == "status.podIPs[0]", "{problems:?}");
-        assert_eq!(validate_addressable(&new, Some(&new)), [], "what it has stays");
+        assert_eq!(validate_addressable(&new, Some(&new)), [], "existing addresses are not revalidated");
     }
 }
 
 #[test]
-fn what_is_kept_of_a_pods_spec_stays_but_for_what_may_change() {
+fn rejects_changes_to_immutable_extra_fields() {
     let change = |spec: &Value, of_container: &Value| {
         let old = json!({"restartPolicy": "Never", "containers": [{"name": "a", "image": "i", "env": [{"name": "A", "value": "b"}]}, {"name": "b", "image": "i"}]});
         let mut new = old.clone();
@@ -101,7 +101,7 @@ fn what_is_kept_of_a_pods_spec_stays_but_for_what_may_change() {
     for (spec, of_container) in [
         (&nothing, &json!({"image": "other"})),
         (&json!({"activeDeadlineSeconds": 5, "tolerations": [{"operator": "Exists"}]}), &nothing),
-        // What Kubernetes' own clients write down of nothing, and of its defaults.
+        // Empty values and defaults, as Kubernetes' own clients send them.
         (&json!({"securityContext": {}, "dnsPolicy": "ClusterFirst"}), &json!({"resources": {}, "env": []})),
     ] {
         assert_eq!(change(spec, of_container), None, "{spec} {of_container}");

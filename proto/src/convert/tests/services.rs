@@ -1,9 +1,9 @@
-//! Kubernetes' rules of services.
+//! Tests of Service defaulting and validation.
 
 use super::*;
 
 #[test]
-fn good_services_have_no_problem() {
+fn accepts_valid_services() {
     for spec in [
         json!({"ports": [{"port": 80}]}),
         json!({"clusterIP": "None"}),
@@ -19,7 +19,7 @@ fn good_services_have_no_problem() {
 
 #[test]
 #[allow(clippy::too_many_lines, reason = "a table")]
-fn bad_services_have_kubernetes_problems() {
+fn service_validation_errors_match_kubernetes() {
     let table = [
         (json!({}), "spec.ports: Required value"),
         (
@@ -112,14 +112,14 @@ fn bad_services_have_kubernetes_problems() {
 }
 
 #[test]
-fn all_problems_come_at_once() {
+fn reports_all_problems_at_once() {
     let mut value = service(&json!({"type": "Wrong", "ports": [{"port": 0}, {"port": 70000}], "sessionAffinity": "x"}));
     value["metadata"] = json!({"name": "Not_A_Name", "namespace": "default", "labels": {"-": "x"}});
     assert_eq!(problems(&value).len(), 8, "{:?}", problems(&value));
 }
 
 #[test]
-fn names_are_labels_that_may_start_with_a_digit() {
+fn service_name_is_dns1123_label() {
     for (name, good) in [
         ("web", true),
         ("1web", true),
@@ -136,7 +136,7 @@ fn names_are_labels_that_may_start_with_a_digit() {
 }
 
 #[test]
-fn what_may_not_change_may_not() {
+fn cluster_ip_is_immutable() {
     let old =
         object(&service(&json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ports": [{"port": 80}]})));
     let update = |spec: Value| {
@@ -152,7 +152,7 @@ fn what_may_not_change_may_not() {
 }
 
 #[test]
-fn the_second_stack_is_released_by_policy_alone() {
+fn releasing_secondary_family_requires_single_stack_policy() {
     let both = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9", "fd00::9"], "ipFamilies": ["IPv4", "IPv6"],
         "ipFamilyPolicy": "PreferDualStack", "ports": [{"port": 80}]});
     let update = |change: Value| {
@@ -174,7 +174,7 @@ fn the_second_stack_is_released_by_policy_alone() {
     assert_eq!(moved, ["spec.clusterIPs[1]: Invalid value: [\"10.96.0.9\", \"fd00::8\"]: may not change once set"]);
 }
 
-/// Services as they are stored, one of each type.
+/// Returns one Service of each type, with its allocated fields set.
 fn allocated() -> Vec<Object> {
     let address = json!({"clusterIP": "10.96.0.9", "clusterIPs": ["10.96.0.9"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack"});
     let spec = |more: Value| {
@@ -198,10 +198,10 @@ fn allocated() -> Vec<Object> {
 }
 
 #[test]
-fn what_was_allocated_keeps_no_service_from_another_type() {
+fn type_change_drops_unneeded_allocations() {
     for live in allocated() {
         for r#type in ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"] {
-            // As whoever reads it, changes the type and writes it back.
+            // Simulate a client that reads the Service, changes its type and writes it back.
             let mut new = live.clone();
             let Some(object::Kind::Service(service)) = &mut new.kind else { unreachable!() };
             let spec = service.spec.get_or_insert_default();
@@ -215,7 +215,7 @@ fn what_was_allocated_keeps_no_service_from_another_type() {
             assert!(problems.is_empty(), "{live:?} to {type}: {problems:?}");
         }
     }
-    // Who asks for another port than it had means it.
+    // A NodePort that differs from the old one is intentional, so it is rejected instead of cleared.
     let live = &allocated()[1];
     let mut new = object(&service(&json!({"type": "ClusterIP", "ports": [{"port": 80, "nodePort": 30_099}]})));
     normalize_update(&mut new, live);
@@ -224,7 +224,7 @@ fn what_was_allocated_keeps_no_service_from_another_type() {
 }
 
 #[test]
-fn a_load_balancers_report_is_checked() {
+fn validates_load_balancer_status() {
     let mut value = service(&json!({"type": "LoadBalancer", "ports": [{"port": 80}]}));
     value["status"] = json!({"loadBalancer": {"ingress": [
         {"ip": "192.0.2.1", "ipMode": "Wrong"}, {"hostname": "192.0.2.1"}, {"hostname": "lb", "ipMode": "VIP"}]}});

@@ -1,4 +1,4 @@
-//! Endpoints and their slices.
+//! Tests of Endpoints and EndpointSlices.
 
 use super::*;
 
@@ -36,7 +36,7 @@ fn slice(fields: &Value) -> Value {
 }
 
 #[test]
-fn slices_come_back_as_they_were_given() {
+fn slice_round_trips() {
     let value = slice(&json!({
         "endpoints": [
             {"addresses": ["10.0.0.1", "10.0.0.2"], "conditions": {"ready": false}, "nodeName": "n1", "zone": "",
@@ -52,7 +52,7 @@ fn slices_come_back_as_they_were_given() {
     assert_eq!(rendered, value);
     assert_eq!(manifest::decode(&rendered).unwrap().object, decoded.object);
     assert_eq!(problems(&value), [""; 0]);
-    // Older places of the same are dropped, unknown fields are named.
+    // The deprecated topology field is dropped, and unknown fields are reported.
     let mut old = value.clone();
     old["endpoints"][0]["deprecatedTopology"] = json!({"kubernetes.io/hostname": "n1"});
     old["endpoints"][1]["adresses"] = json!([]);
@@ -68,26 +68,26 @@ fn slices_come_back_as_they_were_given() {
 }
 
 #[test]
-fn slices_are_checked_in_kubernetes_words() {
+fn slice_validation_errors_match_kubernetes() {
     let says = |fields: Value, expect: &[&str]| assert_eq!(problems(&slice(&fields)), expect, "{fields}");
     says(json!({"addressType": ""}), &["addressType: Required value"]);
     says(
         json!({"addressType": "IP"}),
         &["addressType: Unsupported value: \"IP\": supported values: \"FQDN\", \"IPv4\", \"IPv6\""],
     );
-    let at = |address: &str| json!({"endpoints": [{"addresses": [address]}]});
+    let with_address = |address: &str| json!({"endpoints": [{"addresses": [address]}]});
     let field = "endpoints[0].addresses[0]: Invalid value";
     says(json!({"endpoints": [{}]}), &["endpoints[0].addresses: Required value: must contain at least 1 address"]);
-    says(at("10.0.0"), &[&format!("{field}: \"10.0.0\": must be a valid IPv4 address")]);
-    says(at("010.0.0.1"), &[&format!("{field}: \"010.0.0.1\": must be a valid IPv4 address")]);
-    says(at("fd00::1"), &[&format!("{field}: \"fd00::1\": must be a valid IPv4 address")]);
-    says(at("0.0.0.0"), &[&format!("{field}: \"0.0.0.0\": may not be unspecified (0.0.0.0)")]);
+    says(with_address("10.0.0"), &[&format!("{field}: \"10.0.0\": must be a valid IPv4 address")]);
+    says(with_address("010.0.0.1"), &[&format!("{field}: \"010.0.0.1\": must be a valid IPv4 address")]);
+    says(with_address("fd00::1"), &[&format!("{field}: \"fd00::1\": must be a valid IPv4 address")]);
+    says(with_address("0.0.0.0"), &[&format!("{field}: \"0.0.0.0\": may not be unspecified (0.0.0.0)")]);
     says(
-        at("127.0.0.1"),
+        with_address("127.0.0.1"),
         &[&format!("{field}: \"127.0.0.1\": may not be in the loopback range (127.0.0.0/8, ::1/128)")],
     );
     says(
-        at("169.254.1.1"),
+        with_address("169.254.1.1"),
         &[&format!("{field}: \"169.254.1.1\": may not be in the link-local range (169.254.0.0/16, fe80::/10)")],
     );
     let six = json!({"addressType": "IPv6", "endpoints": [{"addresses": ["ff02::1", "10.0.0.1"]}]});
@@ -128,21 +128,21 @@ fn slices_are_checked_in_kubernetes_words() {
 }
 
 #[test]
-fn rendered_slices_have_names_that_nobody_else_may_take() {
+fn generated_slice_names_are_reserved() {
     let value = endpoints(&json!([{"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": 1}]}]));
     let decoded = manifest::decode(&value).unwrap().object;
     let name = manifest::render_slices(decoded.as_endpoints().unwrap())[0]["metadata"]["name"].clone();
     assert_eq!(manifest::record_of_slice(name.as_str().unwrap()), Some("db"));
     let mut taken = slice(&json!({}));
     taken["metadata"]["name"] = name;
-    assert!(problems(&taken)[0].contains("names that end so"), "{:?}", problems(&taken));
+    assert!(problems(&taken)[0].contains("reserved for the EndpointSlices"), "{:?}", problems(&taken));
     for free in ["db-1", "db-x7k2m", "db-fl-x7k2", "db-fl-abcde", "fl-x7k2m"] {
         assert_eq!(manifest::record_of_slice(free), None, "{free}");
     }
 }
 
 #[test]
-fn what_slices_give_is_shown_in_subsets_once_and_in_no_rendered_slice() {
+fn slice_endpoints_appear_once_in_subsets_and_not_in_generated_slices() {
     let value = endpoints(
         &json!([{"addresses": [{"ip": "10.0.0.5"}], "notReadyAddresses": [{"ip": "10.0.0.6"}], "ports": [{"port": 1}]}]),
     );
@@ -173,7 +173,7 @@ fn endpoints(subsets: &Value) -> Value {
 }
 
 #[test]
-fn endpoints_without_addresses_are_refused_and_ports_are_not_doubled() {
+fn validates_subsets_and_deduplicates_ports() {
     let empty = endpoints(&json!([{"addresses": [{"ip": "10.0.0.1"}]}, {"ports": [{"port": 1}]}]));
     let found = manifest::decode(&empty).unwrap_err();
     assert_eq!(found[0].to_string(), "subsets[1]: Required value: must specify `addresses` or `notReadyAddresses`");
@@ -188,7 +188,7 @@ fn endpoints_without_addresses_are_refused_and_ports_are_not_doubled() {
 }
 
 #[test]
-fn slices_say_the_application_protocol() {
+fn generated_slices_include_app_protocol() {
     let value = endpoints(
         &json!([{"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": 1, "protocol": "TCP", "appProtocol": "kubernetes.io/h2c"}]}]),
     );
@@ -198,7 +198,7 @@ fn slices_say_the_application_protocol() {
 }
 
 #[test]
-fn endpoints_that_are_not_to_be_mirrored_have_no_slices() {
+fn skip_mirror_label_suppresses_slices() {
     let slices = |skip: &str, derived: bool| {
         let mut value = endpoints(&json!([{"addresses": [{"ip": "10.0.0.5"}], "ports": [{"port": 1}]}]));
         value["metadata"]["labels"] = json!({"endpointslice.kubernetes.io/skip-mirror": skip});
@@ -210,7 +210,7 @@ fn endpoints_that_are_not_to_be_mirrored_have_no_slices() {
 }
 
 #[test]
-fn a_dual_stack_record_has_slices_of_both_families_and_endpoints_of_the_first() {
+fn dual_stack_renders_slices_per_family_and_primary_subsets() {
     let endpoint = |address: &str| Endpoint { address: address.into(), ready: true, ..Endpoint::default() };
     let mut record = Endpoints {
         endpoints: vec![endpoint("10.1.0.1"), endpoint("fd00:1::1")],

@@ -1,11 +1,16 @@
-//! A fuzzer for stable Rust: mutates the inputs of a committed corpus and asks a target's laws of each, for a time.
+//! The fuzzing loop: mutates the inputs of a committed corpus and checks a target's properties on each, for a limited
+//! time.
 //!
-//! A law is a function that panics if it is broken and else says in a few words what it made of the input. An input that
-//! makes it say something new is kept and mutated in turn: that stands for the coverage which only a compiler could tell.
-//! An input that breaks a law is cut down and written to a file. The same seed makes the same inputs.
+//! A target's check panics if a property is violated, and otherwise returns a short description of the outcome. An
+//! input with a new outcome is kept and mutated further, which substitutes for compiler-instrumented coverage. A
+//! failing input is minimized and saved to a file. The same seed produces the same inputs.
 //!
-//! Variables: `FUZZ_SECONDS` for each target, `FUZZ_SEED`, `FUZZ_ONLY` (a file to run alone), `FUZZ_LAST` (a file that is
-//! written before each run, for what ends the process), `FUZZ_GROW` (set: small inputs with new words go into the corpus).
+//! Environment variables:
+//! - `FUZZ_SECONDS`: how long to fuzz each target.
+//! - `FUZZ_SEED`: the random seed.
+//! - `FUZZ_ONLY`: run only the input in this file.
+//! - `FUZZ_LAST`: write each input to this file before running it, to capture inputs that kill the process.
+//! - `FUZZ_GROW`: if set, add small inputs with new outcomes to the corpus.
 
 use super::mutate::{self, Random};
 use nix::sys::resource::{UsageWho, getrusage};
@@ -17,40 +22,40 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Once};
 use std::time::{Duration, Instant};
 
-/// How long a target runs if nothing is said, seconds.
+/// Default for `FUZZ_SECONDS`: run only the corpus.
 const SECONDS: u64 = 0;
-/// Longest input, bytes.
+/// Maximum input length in bytes.
 pub const LONGEST: usize = 16 * 1024;
-/// Most inputs that are kept in memory.
+/// Maximum number of inputs kept in memory.
 const MOST_KEPT: usize = 4096;
-/// Longest input that goes into the corpus, bytes.
+/// Maximum length in bytes of an input that is added to the corpus.
 const LONGEST_GROWN: usize = 1024;
-/// How long cutting down may take.
+/// Time limit for minimizing a failing input.
 const CUTTING: Duration = Duration::from_secs(10);
-/// A run that takes this long is ended with the whole process.
+/// The process is aborted if one input runs for this long.
 const HANGS: Duration = Duration::from_secs(60);
 
-/// A mutation that knows the structure of a target's inputs: of an input and another one.
+/// A structure-aware mutation. Takes the input to mutate and a second input to copy parts from.
 pub type Mutation = fn(&mut Random, &[u8], &[u8]) -> Option<Vec<u8>>;
 
-/// What is fuzzed.
+/// A fuzz target.
 pub struct Target<'a> {
-    /// Also the folder of its corpus.
+    /// The target's name, which is also the name of its corpus directory.
     pub name: &'a str,
-    /// Words of its language.
+    /// Tokens of the input language, which mutations insert.
     pub words: &'a [&'a str],
-    /// Used every second time, beside mutations of bytes.
+    /// A structure-aware mutation, used instead of a byte mutation half of the time.
     pub structured: Option<Mutation>,
-    /// Most processor time of one input.
+    /// Maximum CPU time for one input.
     pub within: Duration,
-    /// Panics if a law is broken; else what it made of the input.
+    /// Checks one input. Panics if a property is violated, and otherwise describes the outcome.
     pub law: &'a dyn Fn(&[u8]) -> String,
 }
 
-/// Runs a target: its corpus, then mutations of it until its time is over.
+/// Runs a target on its corpus, and then on mutated inputs until the time limit.
 ///
 /// # Panics
-/// If a law is broken, with the input's file and the seed.
+/// Panics if a property is violated. The message includes the input's file and, for a mutated input, the seed.
 pub fn fuzz(target: &Target<'_>) {
     quiet_panics();
     let mut run = Run::new(target);
@@ -61,7 +66,7 @@ pub fn fuzz(target: &Target<'_>) {
     }
     for (path, input) in corpus(target.name) {
         if let Err(why) = run.ask(&input) {
-            panic!("{}: {} breaks a law: {why}", target.name, path.display());
+            panic!("{}: {} violates a property: {why}", target.name, path.display());
         }
         run.pool.push(input);
     }
@@ -78,7 +83,8 @@ pub fn fuzz(target: &Target<'_>) {
     }
     let (seconds, kept) = (begun.elapsed().as_secs_f64(), run.pool.len() - committed);
     println!(
-        "fuzz {}: {} runs in {seconds:.0} s ({:.0}/s), {committed} of the corpus and {kept} new, {} words, longest run {} ms, seed {}",
+        "fuzz {}: {} runs in {seconds:.0} s ({:.0}/s), {committed} corpus inputs, {kept} new inputs, {} \
+             distinct outcomes, longest run {} ms, seed {}",
         target.name,
         run.count,
         run.count as f64 / seconds,
@@ -88,7 +94,7 @@ pub fn fuzz(target: &Target<'_>) {
     );
 }
 
-/// The committed inputs of a target, by name.
+/// Returns a target's committed inputs, sorted by file name.
 fn corpus(name: &str) -> Vec<(PathBuf, Vec<u8>)> {
     let files = std::fs::read_dir(folder(name)).into_iter().flatten().map(|entry| entry.unwrap().path());
     let mut files: Vec<_> = files.map(|path| (path.clone(), std::fs::read(path).unwrap())).collect();
@@ -97,7 +103,7 @@ fn corpus(name: &str) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 fn folder(name: &str) -> PathBuf {
-    // Targets of other crates are beside those of the server.
+    // The corpora of all crates are in the server's test directory.
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../server/tests/fuzz/corpus").join(name)
 }
 
@@ -110,7 +116,7 @@ struct Run<'a> {
     words: BTreeSet<String>,
     count: u64,
     longest: Duration,
-    /// What is being run since when, for whoever watches.
+    /// The current input and its start time, shared with the watchdog thread.
     under_way: Arc<Mutex<(Instant, Vec<u8>)>>,
     last: Option<PathBuf>,
     grows: bool,
@@ -138,7 +144,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Asks the laws of an input: whether it said something new.
+    /// Checks one input and returns whether its outcome is new.
     fn ask(&mut self, input: &[u8]) -> Result<bool, String> {
         if let Some(last) = &self.last {
             std::fs::write(last, input).unwrap();
@@ -150,15 +156,15 @@ impl<'a> Run<'a> {
         let took = spent().saturating_sub(before);
         self.longest = self.longest.max(took);
         if took > self.target.within {
-            return Err(format!("it took {} ms of processor time", took.as_millis()));
+            return Err(format!("the input took {} ms of CPU time", took.as_millis()));
         }
         Ok(self.words.insert(word(&said)))
     }
 
-    /// A new input, made of one or two that are known.
+    /// Generates a new input by mutating and combining inputs from the pool.
     fn mutated(&mut self) -> Vec<u8> {
         let random = &mut self.random;
-        // The newest are the least explored.
+        // Favour the newest inputs, which are the least explored.
         let newest = self.pool.len() - self.pool.len() / 4;
         let at =
             if random.chance(2) { random.below(self.pool.len()) } else { newest + random.below(self.pool.len() / 4) };
@@ -184,7 +190,7 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Cuts an input down as long as it breaks a law, and fails.
+    /// Minimizes a failing input, saves it and panics.
     fn broken(&self, mut input: Vec<u8>, why: &str) -> ! {
         let begun = Instant::now();
         let mut why = why.to_owned();
@@ -203,7 +209,7 @@ impl<'a> Run<'a> {
         }
         let path = saved(self.target.name, &input);
         panic!(
-            "{}: a law is broken (seed {}, run {}): {why}\ninput of {} bytes, in {}:\n{}",
+            "{}: property violated (seed {}, run {}): {why}\ninput of {} bytes, in {}:\n{}",
             self.target.name,
             self.seed,
             self.count,
@@ -222,7 +228,7 @@ fn saved(name: &str, input: &[u8]) -> PathBuf {
     path
 }
 
-/// A file name that follows from the content.
+/// Returns a file name derived from the input's FNV-1a hash.
 fn name_of(input: &[u8]) -> String {
     let hash = input
         .iter()
@@ -230,13 +236,13 @@ fn name_of(input: &[u8]) -> String {
     format!("{hash:016x}")
 }
 
-/// What a law said, without what differs from input to input: what is quoted, and what is no letter.
+/// Strips the input-specific parts from an outcome: quoted text and everything except letters and spaces.
 fn word(said: &str) -> String {
     let bare = said.split('"').step_by(2).flat_map(str::chars);
     bare.filter(|char| char.is_ascii_alphabetic() || *char == ' ').take(80).collect()
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time used by this thread.
 fn spent() -> Duration {
     let usage = getrusage(UsageWho::RUSAGE_THREAD).unwrap();
     let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
@@ -245,7 +251,8 @@ fn spent() -> Duration {
 
 thread_local!(static QUIET: Cell<bool> = const { Cell::new(false) });
 
-/// The panics of laws are told once, when inputs were cut down.
+/// Installs a panic hook that silences panics inside checks, so that a failure is reported only once, after
+/// minimization.
 fn quiet_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
@@ -254,7 +261,7 @@ fn quiet_panics() {
             QUIET.with(|quiet| {
                 if quiet.get() {
                     let place = info.location().map(ToString::to_string).unwrap_or_default();
-                    PLACE.with(|last| last.replace(place));
+                    PANIC_LOCATION.with(|last| last.replace(place));
                 } else {
                     told(info);
                 }
@@ -263,9 +270,9 @@ fn quiet_panics() {
     });
 }
 
-thread_local!(static PLACE: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) });
+thread_local!(static PANIC_LOCATION: std::cell::RefCell<String> = const { std::cell::RefCell::new(String::new()) });
 
-/// What a law says, or how it panicked.
+/// Runs the target's check and returns its outcome, or the panic message and location.
 fn attempt(target: &Target<'_>, input: &[u8]) -> Result<String, String> {
     QUIET.with(|quiet| quiet.set(true));
     let said = catch_unwind(AssertUnwindSafe(|| (target.law)(input)));
@@ -273,18 +280,18 @@ fn attempt(target: &Target<'_>, input: &[u8]) -> Result<String, String> {
     said.map_err(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
-        format!("{text} ({})", PLACE.with(|place| place.take()))
+        format!("{text} ({})", PANIC_LOCATION.with(|place| place.take()))
     })
 }
 
-/// Ends the process if one input never ends.
+/// Spawns a thread that saves the input and aborts the process if a check hangs.
 fn watch(name: String, under_way: std::sync::Weak<Mutex<(Instant, Vec<u8>)>>) {
     std::thread::spawn(move || {
         while let Some(under_way) = under_way.upgrade() {
             let (since, input) = under_way.lock().unwrap().clone();
             drop(under_way);
             if since.elapsed() > HANGS {
-                eprintln!("{name}: an input of {} bytes never ends: {}", input.len(), saved(&name, &input).display());
+                eprintln!("{name}: an input of {} bytes hangs: {}", input.len(), saved(&name, &input).display());
                 std::process::abort();
             }
             std::thread::sleep(Duration::from_millis(200));

@@ -1,8 +1,8 @@
-//! Random numbers, and mutations of bytes.
+//! A seeded random number generator and byte-level mutations.
 
 use super::driver::LONGEST;
 
-/// The same numbers for the same seed (splitmix64).
+/// A deterministic random number generator (SplitMix64).
 pub struct Random(u64);
 
 impl Random {
@@ -19,7 +19,7 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// Below this, or 0.
+    /// Returns a number in `0..end`, or 0 if `end` is 0.
     pub fn below(&mut self, end: usize) -> usize {
         (self.next_u64() % end.max(1) as u64) as usize
     }
@@ -29,7 +29,7 @@ impl Random {
         self.below(one_in) == 0
     }
 
-    /// A part of so many bytes, a short one mostly.
+    /// Returns a random subrange of `0..length`, usually a short one.
     fn part(&mut self, length: usize) -> std::ops::Range<usize> {
         let from = self.below(length + 1);
         let most = if self.chance(4) { length - from } else { (length - from).min(16) };
@@ -37,7 +37,7 @@ impl Random {
     }
 }
 
-/// Numbers at which things break.
+/// Boundary values that commonly trigger bugs.
 pub const NUMBERS: [&str; 16] = [
     "0",
     "-1",
@@ -57,7 +57,8 @@ pub const NUMBERS: [&str; 16] = [
     "1e309",
 ];
 
-/// One mutation of an input: of its bits, bytes and parts, with parts of another, words and numbers.
+/// Applies one random mutation to `input`: changes a bit, byte or range, or inserts a part of `other`, a dictionary
+/// token or a boundary number.
 pub fn bytes(random: &mut Random, (input, other): (&[u8], &[u8]), words: &[&str]) -> Vec<u8> {
     let mut out = input.to_vec();
     let at = random.below(out.len() + 1);

@@ -1,21 +1,21 @@
-//! Mutations of JSON that leave it JSON: values are changed, renamed, taken out, doubled, and copied from elsewhere.
+//! Mutations that keep JSON valid: they change, rename, remove, duplicate and copy values.
 
 use super::mutate::{self, NUMBERS, Random};
 use serde_json::{Map, Value};
 
-/// One mutation of a JSON text that leaves it JSON; `None`: it is none.
+/// Applies one random mutation to a JSON text. Returns `None` if either input is not JSON.
 pub fn mutated(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let mut value: Value = serde_json::from_slice(input).ok()?;
     let other: Value = serde_json::from_slice(other).ok()?;
     let at = random.below(size(&value));
-    // Most copies are of the same input: what is live is what a patch names.
+    // Usually copy from the same input, so that a patch is likely to refer to fields of its own live object.
     let from = if random.chance(3) { &other } else { &value };
     let copy = nth(from, random.below(size(from))).clone();
     change(random, place(&mut value, at), copy);
     serde_json::to_vec(&value).ok()
 }
 
-/// Values within a value, itself included.
+/// Counts the values in a JSON tree, including the root.
 fn size(value: &Value) -> usize {
     1 + match value {
         Value::Array(items) => items.iter().map(size).sum::<usize>(),

@@ -48,7 +48,7 @@ fn relative_links_resolve() {
 }
 
 #[test]
-fn the_readme_lists_every_page_of_the_manual() {
+fn readme_links_every_docs_page() {
     let readme = prose(&crate::root().join("README.md"));
     let names = fs::read_dir(crate::root().join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
     let pages = names.map(|name| format!("(docs/{})", name.display())).filter(|link| link.ends_with(".md)"));

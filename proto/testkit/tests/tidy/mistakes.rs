@@ -1,40 +1,40 @@
-//! Mistakes that systems of this kind have made, each with the tests that would show it here. The table is the list; a test
-//! keeps it true.
+//! Known mistakes in systems of this kind, and the tests that would catch each one here. A test checks that every row of
+//! the table has tests and that they exist.
 //!
-//! | # | mistake | what it would do |
+//! | # | Mistake | Consequence |
 //! |---|---|---|
-//! | 1 | apply without a request id's memory | a retry creates or allocates twice |
-//! | 2 | a write that timed out is sent again as a new one | a lost update |
-//! | 3 | a read without asking a quorum | an old leader answers with old data |
-//! | 4 | a read joins a round that began before it | the same, now and then |
-//! | 5 | reads before the term's first entry is committed | old data after an election |
-//! | 6 | a read waits for the index and not for its application | a follower answers with old data |
-//! | 7 | reads by lease, and a clock that is wrong | old data |
-//! | 8 | a revision that is not a function of the log | revisions differ or go back |
-//! | 9 | the revision is not in the snapshot | it begins anew after an install |
-//! | 10 | the pools are not in the snapshot | an address is given twice |
-//! | 11 | request ids are not in the snapshot, or forgotten by a clock | a retry is executed twice |
-//! | 12 | allocation and object in two entries | an address leaks or is given twice |
-//! | 13 | clock, randomness or ids made inside apply | members differ |
-//! | 14 | unordered maps inside apply | members differ |
-//! | 15 | members of different versions apply different rules | members differ |
-//! | 16 | apply panics on bad input | every member crashes, again and again |
-//! | 17 | followers or readers decide that a lease is over | members differ |
+//! | 1 | apply does not deduplicate by request ID | a retry creates or allocates twice |
+//! | 2 | a write that timed out is resent as a new request | a lost update |
+//! | 3 | a read is not confirmed by a quorum | a deposed leader returns stale data |
+//! | 4 | a read joins a ReadIndex round that started before it | occasional stale reads |
+//! | 5 | reads are served before the term's first entry is committed | stale reads after an election |
+//! | 6 | a read does not wait until its read index is applied | a follower returns stale data |
+//! | 7 | reads rely on a lease, and a clock is wrong | stale reads |
+//! | 8 | the revision is not a function of the log | revisions differ between members or go backwards |
+//! | 9 | the snapshot omits the revision | the revision resets after a snapshot is installed |
+//! | 10 | the snapshot omits the allocation pools | an address is allocated twice |
+//! | 11 | request IDs are omitted from the snapshot, or expire by wall clock | a retry is executed twice |
+//! | 12 | an allocation and its object are in separate entries | an address leaks or is allocated twice |
+//! | 13 | apply reads the clock, or generates random numbers or IDs | members diverge |
+//! | 14 | apply iterates over unordered maps | members diverge |
+//! | 15 | members on different versions apply different rules | members diverge |
+//! | 16 | apply panics on bad input | every member enters a crash loop |
+//! | 17 | followers or readers decide that a lease has expired | members diverge |
 //! | 18 | a new leader expires every lease | all endpoints flap |
-//! | 19 | a watch begins beside a write | an event is lost or comes twice |
-//! | 20 | a watch goes on over an installed snapshot | events are lost |
-//! | 21 | a watch resumes at a server that is behind | it goes back in time |
-//! | 22 | a bookmark overtakes events | they are lost on resuming |
-//! | 23 | events of one revision arrive torn | half a change is acted upon |
-//! | 24 | a slow watcher is waited for, or buffered for without end | a stall, or no memory left |
-//! | 25 | a wake-up is lost | the last write hangs until the next |
-//! | 26 | acknowledged before it is synced | a write is lost by a crash |
-//! | 27 | an error of the disk is swallowed | a write is lost without a word |
-//! | 28 | an id is used again, a wiped member comes back as itself | two leaders |
-//! | 29 | a controller goes on after its leadership has ended | it acts on what is no longer so |
-//! | 30 | a time-out is reported as a failure | a write that was made is made again |
+//! | 19 | the start of a watch races with a write | an event is lost or duplicated |
+//! | 20 | a watch continues across a snapshot installation | events are lost |
+//! | 21 | a watch resumes on a lagging server | the watch goes back in time |
+//! | 22 | a bookmark overtakes events | the events are lost when the watch resumes |
+//! | 23 | the events of one revision are delivered partially | a client acts on half a change |
+//! | 24 | a slow watcher blocks the server, or has an unbounded buffer | a stall, or memory exhaustion |
+//! | 25 | a wake-up is lost | the last write is not delivered until the next one |
+//! | 26 | a write is acknowledged before it is synced | a crash loses the write |
+//! | 27 | a disk error is ignored | a write is silently lost |
+//! | 28 | a member ID is reused, or a wiped member rejoins as if it had its data | two leaders |
+//! | 29 | a controller keeps running after losing leadership | it acts on stale state |
+//! | 30 | a timeout is reported as a failure | a write that succeeded is repeated |
 
-/// Number, and the tests: file and name.
+/// For each row number, the tests that cover it, as (file, test name).
 const SHOWN_BY: &[(usize, &[(&str, &str)])] = &[
     (
         1,
@@ -152,7 +152,7 @@ const SHOWN_BY: &[(usize, &[(&str, &str)])] = &[
 ];
 
 #[test]
-fn every_mistake_has_tests_that_are_there() {
+fn every_mistake_has_existing_tests() {
     let top = crate::root();
     let own = std::fs::read_to_string(top.join("proto/testkit/tests/tidy/mistakes.rs")).unwrap();
     let listed = own.lines().filter(|line| line.starts_with("//! | ") && !line.starts_with("//! | #")).count();

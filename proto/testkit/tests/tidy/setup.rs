@@ -13,7 +13,7 @@ use tempfile::TempDir;
 const PACKAGE: &str = "rocksdb-9.9.9-0.tar.bz2";
 const PLATFORM: &str = if cfg!(target_arch = "aarch64") { "linux-aarch64" } else { "linux-64" };
 
-/// A checkout that wants RocksDB 9.9.9, a cache that has its source build, and a channel that offers it.
+/// A checkout that requires RocksDB 9.9.9, with a cached source build and a conda channel that offers the package.
 struct Checkout {
     dir: TempDir,
     channel: String,
@@ -114,7 +114,7 @@ impl Drop for Checkout {
 }
 
 #[test]
-fn development_links_the_prebuilt_library_and_releases_the_source_build() {
+fn development_uses_prebuilt_library_and_release_uses_source_build() {
     let checkout = Checkout::new();
     succeed(&mut checkout.rocksdb_sh());
     let lib = checkout.path("cache/conda/rocksdb-9.9.9/lib");
@@ -130,21 +130,21 @@ fn development_links_the_prebuilt_library_and_releases_the_source_build() {
 }
 
 #[test]
-fn a_checksum_that_differs_from_the_pin_selects_the_source_build() {
+fn falls_back_to_source_build_on_pin_mismatch() {
     let checkout = Checkout::new();
     checkout.pin(&"0".repeat(64));
     checkout.assert_falls_back(&mut checkout.rocksdb_sh(), "wrong checksum for rocksdb 9.9.9");
 }
 
 #[test]
-fn a_download_that_differs_from_its_checksum_selects_the_source_build() {
+fn falls_back_to_source_build_on_corrupt_download() {
     let checkout = Checkout::new();
     checkout.publish_package("replaced");
     checkout.assert_falls_back(&mut checkout.rocksdb_sh(), "hash mismatch");
 }
 
 #[test]
-fn a_failed_download_selects_the_source_build() {
+fn falls_back_to_source_build_on_failed_download() {
     let checkout = Checkout::new();
     fs::remove_file(checkout.path(&format!("channel/{PLATFORM}/{PACKAGE}"))).unwrap();
     checkout.assert_falls_back(&mut checkout.rocksdb_sh(), "404");
@@ -153,13 +153,13 @@ fn a_failed_download_selects_the_source_build() {
 }
 
 #[test]
-fn rustflags_in_the_environment_select_the_source_build() {
+fn falls_back_to_source_build_when_rustflags_is_set() {
     let checkout = Checkout::new();
     checkout.assert_falls_back(checkout.rocksdb_sh().env("RUSTFLAGS", "-Cdebuginfo=0"), "RUSTFLAGS is set");
 }
 
 #[test]
-fn the_prebuilt_rocksdb_is_the_version_that_the_bindings_are_made_for() {
+fn prebuilt_rocksdb_version_matches_bindings() {
     let lock = fs::read_to_string(crate::root().join("Cargo.lock")).unwrap();
     let entry = lock.split_once("name = \"librocksdb-sys\"\n").unwrap().1.lines().next().unwrap();
     let version = entry.rsplit_once('+').unwrap().1.trim_end_matches('"');
