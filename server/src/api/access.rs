@@ -1,4 +1,4 @@
-//! The `Access` service: tokens, certificates, and who may do what.
+//! The `Access` gRPC service: tokens, certificates and role bindings.
 
 use crate::api::authorities::issuer;
 use crate::api::authz::{self, Role, Verb};
@@ -26,49 +26,52 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
-/// A user's certificate lives this long, if nobody says, and at most ten times so long.
+/// Default lifetime of a user certificate. The maximum is ten times this.
 const USER_LIFE: Duration = Duration::from_secs(365 * 86_400);
-/// How long the first token waits for a new cluster's authorities.
+/// How long token creation waits for a new cluster to store its CAs.
 const FOUNDING: Duration = Duration::from_secs(5);
-/// Groups of one user.
+/// Maximum number of groups per user.
 const MAX_GROUPS: usize = 16;
-/// Longest description of a token, bytes.
+/// Maximum length of a token description, in bytes.
 const MAX_DESCRIPTION: usize = 256;
-/// Expired tokens deleted at once.
+/// Maximum number of expired tokens that one request deletes.
 const MOST_FORGOTTEN: usize = 64;
-/// Longest certificate request, bytes.
+/// Maximum size of a certificate signing request (CSR), in bytes.
 const MAX_REQUEST: usize = 16 * 1024;
 
-/// This service and `Bootstrap`.
+/// Implements the `Access` and `Bootstrap` gRPC services.
 #[derive(Clone)]
 pub struct AccessService {
-    /// This member's consensus.
+    /// This member's Raft handle.
     pub consensus: Consensus,
-    /// Proposes.
+    /// Proposes commands to the Raft log.
     pub writer: Writer,
-    /// This member's certificates; `None` = it speaks plaintext.
+    /// This member's certificates, or `None` if it runs without TLS.
     pub keeper: Option<Arc<Keeper>>,
-    /// Who changed what.
+    /// The audit log, if enabled.
     pub audit: Option<Arc<Audit>>,
-    /// Which nodes are heard.
+    /// Node status, used to check whether an enrolling node's name is in use.
     pub nodes: Arc<Nodes>,
 }
 
 impl AccessService {
+    /// Returns the state after a linearizable read.
     pub(super) async fn state(&self) -> Result<State, Status> {
         Ok(self.consensus.read().await.map_err(|error| status::unreadable(&error))?.state.clone())
     }
 
-    /// Waits for the first leader of a new cluster to put its authorities there, so that nobody who starts one has to try twice.
+    /// Waits up to [`CA_WAIT_TIMEOUT`] for the first leader to store the client CA, so that creating a token right
+    /// after starting a cluster needs no retry.
     async fn founded(&self) {
         let mut states = self.consensus.subscribe();
         let there = states.wait_for(|snapshot| !authorities(&snapshot.state, Purpose::Client).is_empty());
         let _ = tokio::time::timeout(FOUNDING, there).await;
     }
 
+    /// Returns this member's certificates, or an error if it runs without TLS.
     pub(super) fn keeper(&self) -> Result<&Arc<Keeper>, Status> {
         self.keeper.as_ref().ok_or_else(|| {
-            Status::failed_precondition("this server speaks plaintext: there are no certificates, and none are needed")
+            Status::failed_precondition("this server runs without TLS (--insecure), so it does not use certificates or tokens")
         })
     }
 
@@ -80,7 +83,8 @@ impl AccessService {
         }
     }
 
-    /// Notes a change before it is answered.
+    /// Records `result` in the audit log and converts it into a response. The record is written before the response is
+    /// sent.
     pub(super) fn noted<T>(
         &self,
         who: (&Identity, &str),
@@ -93,18 +97,19 @@ impl AccessService {
         done.map(Response::new)
     }
 
-    /// The authorities that sign for a purpose, as this member knows them once a quorum has confirmed that.
+    /// Returns the CAs for `purpose`, oldest first, or `UNAVAILABLE` if there are none yet. `state` must come from a
+    /// linearizable read.
     pub(super) fn signing(state: &State, purpose: Purpose) -> Result<Vec<Authority>, Status> {
         let found = authorities(state, purpose);
         if found.is_empty() {
-            return Err(Status::unavailable("the cluster has no authorities yet: try again in a moment"));
+            return Err(Status::unavailable("the cluster's CAs are not initialized yet; retry in a moment"));
         }
         Ok(found)
     }
 
     async fn make_token(&self, (id, request): (&str, &CreateTokenRequest)) -> Result<CreateTokenResponse, Status> {
         if !matches!(request.role.as_str(), "agent" | "server") {
-            return Err(status::bad_request("a token's role is agent or server"));
+            return Err(status::bad_request("the token role must be agent or server"));
         }
         if let Some(why) = bad_description(&request.description) {
             return Err(status::bad_request(why));
@@ -137,19 +142,23 @@ impl AccessService {
         Ok(CreateTokenResponse { token: JoinToken { ca_sha256, id: id.to_owned(), secret }.to_string() })
     }
 
-    /// Deletes a token by its key; `None` = no id was given. Whoever gives the whole token as its id must not find it in a log.
+    /// Deletes the token stored under `key`, which is `None` if the caller's ID was malformed.
+    ///
+    /// The error does not repeat the ID: the caller may have passed a whole token, whose secret must not be logged.
     async fn delete_token_of(&self, key: Option<String>) -> Result<(), Status> {
-        let key = key.ok_or_else(|| status::bad_request("this is no token's id: the list of tokens shows them"))?;
+        let key = key.ok_or_else(|| status::bad_request("invalid token ID; run `fairlead token list` or `fairlead user token list` to find the ID"))?;
         self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
     }
 
-    /// Deletes records that are of no use any more. Others may be doing the same, and what stays goes another time: that is
-    /// no reason not to do what was asked for.
+    /// Deletes up to [`MAX_EXPIRED_DELETIONS`] expired records.
+    ///
+    /// Failures do not fail the request: a concurrent request may be deleting the same records, and a later one removes
+    /// whatever is left.
     pub(super) async fn forget(&self, keys: impl Iterator<Item = String>) {
         let delete = |key| self.propose(command::Kind::DeleteAccess(DeleteAccess { key }));
         for done in futures::future::join_all(keys.take(MOST_FORGOTTEN).map(delete)).await {
             if let Err(status) = done {
-                tracing::debug!("an expired token is not deleted: {}", status.message());
+                tracing::debug!("failed to delete an expired token: {}", status.message());
             }
         }
     }
@@ -173,17 +182,17 @@ impl AccessService {
     async fn bind_subject(&self, who: &Identity, binding: &RoleBinding) -> Result<BindResponse, Status> {
         let known = binding.subject.strip_prefix("user:").or_else(|| binding.subject.strip_prefix("group:"));
         let bad = match known {
-            None => Some("a subject is user:NAME or group:NAME".to_owned()),
+            None => Some("the subject must be user:NAME or group:NAME".to_owned()),
             Some(name) => bad_subject(name),
         };
         if let Some(why) = bad {
             return Err(status::bad_request(why));
         }
         if Role::named(&binding.role).is_none() {
-            return Err(status::bad_request("a role is viewer, editor or admin"));
+            return Err(status::bad_request("the role must be viewer, editor or admin"));
         }
         if !binding.namespace.is_empty() && !is_dns1123_subdomain(&binding.namespace) {
-            return Err(status::bad_request(format!("{:?} is no namespace", binding.namespace)));
+            return Err(status::bad_request(format!("{:?} is not a valid namespace name", binding.namespace)));
         }
         let state = self.state().await?;
         authz::may(&state, who, (Verb::Admin, &binding.namespace))?;
@@ -197,7 +206,7 @@ impl AccessService {
         let is_there = |name: &str| name.is_empty() || state.has(&Key::new(Kind::Namespace, "", name));
         let warning = match binding.namespace.as_str() {
             name if is_there(name) => String::new(),
-            name => format!("there is no namespace {name:?} yet"),
+            name => format!("namespace {name:?} does not exist yet"),
         };
         Ok(BindResponse { warning })
     }
@@ -289,7 +298,8 @@ impl access_server::Access for AccessService {
         let UnbindRequest { subject, namespace } = request.into_inner();
         let done = match authz::may(&self.state().await?, &who, (Verb::Admin, &namespace)) {
             Ok(()) if subject == format!("group:{ADMINS}") && namespace.is_empty() => {
-                Err(status::bad_request("this role is built in: who is in the group may do everything"))
+                Err(status::bad_request("this role binding is built in and cannot be removed; members of the group always have full \
+                     access"))
             }
             Ok(()) => {
                 let key = format!("{BINDINGS}{subject}/{namespace}");
@@ -334,7 +344,7 @@ impl access_server::Access for AccessService {
         if verb.is_empty() {
             return Ok(Response::new(answer));
         }
-        let verb = Verb::named(&verb).ok_or_else(|| status::bad_request("a verb is read, write or admin"))?;
+        let verb = Verb::named(&verb).ok_or_else(|| status::bad_request("the verb must be read, write or admin"))?;
         match authz::may(&self.state().await?, &who, (verb, &namespace)) {
             Ok(()) => answer.allowed = true,
             Err(denied) => denied.message().clone_into(&mut answer.reason),
@@ -380,7 +390,7 @@ pub(super) fn is_expired(token: &StoredToken, now_ms: u64) -> bool {
 
 pub(super) fn bounded_request(request: &str) -> Result<(), Status> {
     if request.len() > MAX_REQUEST {
-        return Err(status::bad_request("the certificate request is too large"));
+return Err(status::bad_request(format!("the certificate signing request must be at most {MAX_REQUEST} bytes")));
     }
     Ok(())
 }
@@ -392,17 +402,17 @@ pub(super) fn unsigned(error: SignError) -> Status {
     }
 }
 
-/// What is wrong with a user's name and groups, if anything.
+/// Returns why a user's name or groups are invalid, or `None` if they are valid.
 pub(super) fn bad_user(name: &str, groups: &[String]) -> Option<String> {
     if groups.len() > MAX_GROUPS {
-        return Some(format!("a user is in at most {MAX_GROUPS} groups"));
+        return Some(format!("a user can be in at most {MAX_GROUPS} groups"));
     }
     bad_subject(name).or_else(|| groups.iter().filter(|group| *group != ADMINS).find_map(|group| bad_subject(group)))
 }
 
-/// What is wrong with a token's description, if anything.
+/// Returns why a token description is invalid, or `None` if it is valid.
 pub(super) fn bad_description(text: &str) -> Option<String> {
-    (text.len() > MAX_DESCRIPTION).then(|| format!("a description has at most {MAX_DESCRIPTION} bytes"))
+    (text.len() > MAX_DESCRIPTION).then(|| format!("the description must be at most {MAX_DESCRIPTION} bytes"))
 }
 
 fn bad_subject(name: &str) -> Option<String> {
@@ -412,7 +422,7 @@ fn bad_subject(name: &str) -> Option<String> {
     bad_name(name).map(|why| format!("the name {:?} {why}", short(name)))
 }
 
-/// A text that can be a token's id.
+/// Returns `text` if it has the format of a token ID.
 fn known_id(text: &str) -> Option<&str> {
     Some(text).filter(|text| is_hex(text, ID_DIGITS))
 }
@@ -423,7 +433,7 @@ pub(super) fn random_hex(digits: usize) -> String {
     hex(&bytes)
 }
 
-/// As much of what somebody sent as belongs into a log.
+/// Truncates client-supplied text to 80 characters for logging.
 pub(super) fn short(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(at, _)| &text[..at])
 }

@@ -1,6 +1,7 @@
-//! Admission: from what a client sent to a command, or all of its problems at once. Pure.
+//! Admission: turns client input into a command, or reports all of its validation errors at once. Performs no IO.
 //!
-//! It may refuse early; only apply decides. The same function stands behind every face.
+//! Admission can reject a write early, but only the state machine can accept one. The gRPC and REST APIs share this
+//! code.
 
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, put};
@@ -12,51 +13,51 @@ use serde_json::Value;
 use std::borrow::Cow;
 use std::net::IpAddr;
 
-/// What admission refuses.
+/// Why admission rejected a request.
 #[derive(Debug)]
 pub enum Refused {
-    /// The object has problems.
+    /// The object failed validation.
     Invalid(Key, Vec<Invalid>),
-    /// The request makes no sense.
+    /// The request is malformed.
     BadRequest(String),
 }
 
-/// An object as the client meant it, before the current state is looked at.
+/// A decoded object that has not yet been compared with the current state.
 #[derive(Debug)]
 pub struct Admitted {
-    /// Decoded and in its namespace; not yet defaulted.
+    /// The object, with its namespace set. Defaults are not applied yet.
     pub object: Object,
-    /// Its manifest, in its namespace, if it came as one.
+    /// The manifest, with its namespace set. `None` if the object was accepted without converting it to one.
     pub manifest: Option<Value>,
-    /// Fields that Kubernetes' schema doesn't have, if they are only warned of.
+    /// Warnings about fields that are not in the Kubernetes schema, when field validation is set to warn.
     pub warnings: Vec<String>,
 }
 
 impl Admitted {
-    /// Its manifest, in its namespace.
+    /// Returns the manifest, rendering it from the object if there is none.
     fn manifest(&self) -> Cow<'_, Value> {
         self.manifest.as_ref().map_or_else(|| Cow::Owned(manifest::render(&self.object)), Cow::Borrowed)
     }
 }
 
-/// Nobody owns a field any more: managed fields that are given up, where none means those that are.
+/// The `managedFields` value that clears all field ownership. An empty string keeps the current owners instead.
 const NOBODY: &str = "[]";
 
-/// Randomness of the proposer, drawn before admission.
+/// Random values that the proposer generates beforehand, so that admission stays deterministic.
 pub struct Draw {
     /// A UUID v4 for a new object.
     pub uid: String,
-    /// Five characters for a generated name.
+    /// Five characters to append to `generateName`.
     pub suffix: String,
 }
 
-/// Decodes an input, puts it in its namespace and checks its fields against Kubernetes' schema.
+/// Decodes `input`, sets its namespace and checks its fields against the Kubernetes schema.
 ///
 /// # Errors
-/// [`Refused`], with every problem found.
+/// Returns an [`AdmissionError`] that lists every problem found.
 pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, Refused> {
     match input.and_then(|input| input.form) {
-        None => Err(Refused::BadRequest("a write needs an object or a manifest".into())),
+        None => Err(Refused::BadRequest("a write request must contain an object or a manifest".into())),
         Some(input::Form::Object(mut object)) if is_plain(&object) => {
             place(&mut object, options);
             if let Some(metadata) = object.metadata_mut() {
@@ -65,7 +66,7 @@ pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, 
             Ok(Admitted { object, manifest: None, warnings: Vec::new() })
         }
         Some(input::Form::Object(mut object)) => {
-            // No manifest has it; who brings an object back does.
+            // Manifests do not carry `last_applied`, but a client that restores an object sends it, so preserve it.
             let last_applied = object.metadata_mut().map(|metadata| std::mem::take(&mut metadata.last_applied));
             let mut admitted = decode_value(manifest::render(&without_given(&object)), options)?;
             if let Some(metadata) = admitted.object.metadata_mut() {
@@ -75,14 +76,16 @@ pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, 
         }
         Some(input::Form::ManifestJson(text)) => {
             let value = serde_json::from_str(&text);
-            let value = value.map_err(|error| Refused::BadRequest(format!("the manifest is not JSON: {error}")))?;
+            let value = value.map_err(|error| Refused::BadRequest(format!("the manifest is not valid JSON: {error}")))?;
             decode_value(value, options)
         }
     }
 }
 
-/// A service that a program made of our fields alone: no manifest could say of it what the message doesn't, or say it wrongly.
-/// Judged by way of its manifest it would be the same, for three times the work.
+/// Returns whether `object` is a Service that uses only typed protobuf fields.
+///
+/// Such a Service cannot have unknown or malformed fields, so a round trip through its manifest would give the same
+/// result for three times the work.
 fn is_plain(object: &Object) -> bool {
     let Some(service) = object.as_service() else { return false };
     let Some(spec) = service.spec.as_ref().filter(|_| service.metadata.is_some()) else { return false };
@@ -90,7 +93,8 @@ fn is_plain(object: &Object) -> bool {
     service.extra_json.is_empty() && targets.all(|target| target.value.is_some())
 }
 
-/// A record without what slices give: whoever reads one and writes it back doesn't mean that.
+/// Removes the endpoints that come from EndpointSlices. A client that reads an Endpoints object and writes it back does
+/// not intend to write those.
 fn without_given(object: &Object) -> Cow<'_, Object> {
     let given = |endpoint: &Endpoint| !endpoint.slice.is_empty();
     match &object.kind {
@@ -103,10 +107,10 @@ fn without_given(object: &Object) -> Cow<'_, Object> {
     }
 }
 
-/// Does the same with a manifest.
+/// Like [`decode`], but for a parsed manifest.
 ///
 /// # Errors
-/// As [`decode`].
+/// See [`decode`].
 pub fn decode_value(value: Value, options: &WriteOptions) -> Result<Admitted, Refused> {
     let decoded = manifest::decode(&value).map_err(|problems| Refused::Invalid(named(&value), problems))?;
     let mut object = decoded.object;
@@ -125,7 +129,7 @@ pub fn decode_value(value: Value, options: &WriteOptions) -> Result<Admitted, Re
     Ok(Admitted { object, manifest: Some(value), warnings })
 }
 
-/// Puts an object in its namespace.
+/// Defaults the namespace of a namespaced object and clears that of a cluster-scoped one.
 fn place(object: &mut Object, options: &WriteOptions) {
     let namespaced = object.object_kind().is_namespaced();
     let Some(metadata) = object.metadata_mut() else { return };
@@ -142,10 +146,10 @@ fn unknown_fields(object: &Object, unknown: &[String], options: &WriteOptions) -
     judged(object.object_kind().title(), faults, options.field_validation())
 }
 
-/// What becomes of faults that an object may have, such as unknown fields: warnings, if anything.
+/// Applies the field validation mode to `issues`, such as unknown fields, and returns the resulting warnings.
 ///
 /// # Errors
-/// They are not allowed.
+/// Fails if the mode is strict and there are issues.
 pub fn judged(kind: &str, faults: Vec<String>, validation: FieldValidation) -> Result<Vec<String>, Refused> {
     match validation {
         FieldValidation::Ignore => Ok(Vec::new()),
@@ -156,21 +160,21 @@ pub fn judged(kind: &str, faults: Vec<String>, validation: FieldValidation) -> R
     }
 }
 
-/// Kubernetes' words for an object that can't be decoded.
+/// Formats the Kubernetes error message for an object that cannot be decoded.
 #[must_use]
 pub fn undecodable(kind: &str, why: &str) -> String {
     format!("{kind} in version \"v1\" cannot be handled as a {kind}: {why}")
 }
 
-/// A create, from the decoded object.
+/// Builds the command that creates the decoded object.
 ///
 /// # Errors
-/// All problems of the object.
+/// Returns all of the object's validation errors.
 pub fn create(admitted: &Admitted, draw: Draw) -> Result<Put, Refused> {
     let mut object = admitted.object.clone();
     if let Some(metadata) = object.metadata_mut() {
         if metadata.name.is_empty() && !metadata.generate_name.is_empty() {
-            // Kubernetes cuts the prefix to 58 characters, so that the whole fits a label.
+            // Kubernetes truncates the prefix to 58 characters so that the name fits in a DNS label.
             let prefix: String = metadata.generate_name.chars().take(58).collect();
             metadata.name = prefix + &draw.suffix;
         }
@@ -193,10 +197,11 @@ pub fn create(admitted: &Admitted, draw: Draw) -> Result<Put, Refused> {
     Ok(Put { object: Some(object.into()), precondition: Some(put::Precondition::Create(true)), status_only: false })
 }
 
-/// An update of `live` to the decoded object. A resourceVersion in the object is a precondition.
+/// Builds the command that replaces `live` with the decoded object. The object's `resourceVersion`, if set, becomes a
+/// precondition.
 ///
 /// # Errors
-/// All problems of the object.
+/// Returns all of the object's validation errors.
 pub fn update(admitted: &Admitted, live: &Object, status_only: bool) -> Result<Put, Refused> {
     let mut object = admitted.object.clone();
     let asked = object.metadata().revision;
@@ -216,10 +221,11 @@ pub fn update(admitted: &Admitted, live: &Object, status_only: bool) -> Result<P
     Ok(Put { object: Some(object.into()), precondition: Some(precondition), status_only })
 }
 
-/// A server-side apply: three-way merge of what was applied last, what is live and the manifest. `None` = nothing to do.
+/// Builds the command for an apply: a three-way merge of the last applied manifest, the `live` object and the new
+/// manifest. Creates the object if `live` is `None`.
 ///
 /// # Errors
-/// All problems of the merged object.
+/// Returns all of the merged object's validation errors.
 pub fn apply(
     admitted: &Admitted,
     live: Option<&Object>,
@@ -250,15 +256,15 @@ pub fn apply(
     if !problems.is_empty() {
         return Err(Refused::Invalid(object.key(), problems));
     }
-    // The merge was made against this very revision: another writer in between means merging again. A resourceVersion
-    // in the manifest narrows it further.
+    // The merge is valid only for the live revision, so a concurrent write forces another merge. A `resourceVersion` in
+    // the manifest takes precedence.
     let asked = admitted.object.metadata().revision;
     let expect = if asked == 0 { live.metadata().revision } else { asked };
     let precondition = Some(put::Precondition::ExpectRevision(expect));
     Ok((Put { object: Some(object.into()), precondition, status_only }, WriteEffect::Configured))
 }
 
-/// Every problem of an object that is to replace another one.
+/// Returns all validation errors for replacing `live` with `object`.
 fn changed(object: &Object, live: &Object) -> Vec<Invalid> {
     let mut problems = convert::validate_update(object, live);
     let kept = convert::validate_kept(object, live).filter(|kept| !problems.contains(kept));
@@ -267,20 +273,21 @@ fn changed(object: &Object, live: &Object) -> Vec<Invalid> {
     problems
 }
 
-/// Which addresses from outside somebody may give to services.
+/// The external addresses that a caller may assign to Services.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowed<'a> {
-    /// Any of these ranges, which the server's operator allows.
+    /// The ranges that the operator allows with `--external-ip-cidrs`.
     pub ranges: &'a [IpNet],
-    /// Load balancers' addresses are anything: who says them may write in the whole cluster, as what sets up load balancers.
+    /// Whether any load balancer ingress address is allowed. True for callers with cluster-wide write access, such as
+    /// load balancer controllers.
     pub balancers: bool,
 }
 
-/// Refuses addresses that aren't allowed: they attract traffic that may be another's (CVE-2020-8554). What a service already
-/// has stays its own.
+/// Rejects external addresses that the policy does not allow, because they could intercept other traffic
+/// (CVE-2020-8554). Addresses that the `live` Service already has stay allowed.
 ///
 /// # Errors
-/// Every address that isn't allowed.
+/// Lists every disallowed address.
 pub fn permit(put: &Put, live: Option<&Object>, allowed: Allowed<'_>) -> Result<(), Refused> {
     let Some(object) = &put.object else {
         return Ok(());
@@ -291,16 +298,17 @@ pub fn permit(put: &Put, live: Option<&Object>, allowed: Allowed<'_>) -> Result<
     let mut problems = Vec::new();
     let had = live.map_or(&[][..], external);
     for (index, text) in external(object).iter().enumerate().filter(|(_, text)| !had.contains(text) && !admits(text)) {
-        let detail = format!("{text} is in no range that the servers' --external-ip-cidrs allow");
+        let detail = format!("{text} is outside the ranges allowed by the servers' --external-ip-cidrs");
         problems.push(Invalid::forbidden(format!("spec.externalIPs[{index}]"), &detail));
     }
-    // Any other update keeps the status as it is.
+    // Only creates and status updates can change the status.
     if !allowed.balancers && (live.is_none() || put.status_only) {
         let had: Vec<&str> = live.into_iter().flat_map(ingress).collect();
         let asked = ingress(object).enumerate();
         for (index, text) in asked.filter(|(_, text)| !text.is_empty() && !had.contains(text) && !admits(text)) {
             let detail = format!(
-                "{text} is in no range that the servers' --external-ip-cidrs allow, and only who may write in the whole cluster gives others"
+                "{text} is outside the ranges allowed by the servers' --external-ip-cidrs; other addresses \
+                     require cluster-wide write access"
             );
             problems.push(Invalid::forbidden(format!("status.loadBalancer.ingress[{index}].ip"), &detail));
         }
@@ -312,13 +320,13 @@ fn external(object: &Object) -> &[String] {
     object.as_service().and_then(|service| service.spec.as_ref()).map_or(&[], |spec| &spec.external_ips)
 }
 
-/// Addresses of a service's load balancers.
+/// Returns a Service's load balancer ingress IPs.
 fn ingress(object: &Object) -> impl Iterator<Item = &str> {
     let status = object.as_service().and_then(|service| service.status.as_ref()?.load_balancer.as_ref());
     status.into_iter().flat_map(|status| &status.ingress).map(|one| one.ip.as_str())
 }
 
-/// Identity, times and revision are the server's: whatever the client says of them is dropped.
+/// Copies the server-owned metadata (UID, timestamps, revision) from `live`, overwriting what the client sent.
 fn keep_server_fields(object: &mut Object, live: &Object) {
     let kept = live.metadata();
     if let Some(metadata) = object.metadata_mut() {
@@ -329,7 +337,8 @@ fn keep_server_fields(object: &mut Object, live: &Object) {
         metadata.deletion_timestamp.clone_from(&kept.deletion_timestamp);
         metadata.deletion_grace_period_seconds = kept.deletion_grace_period_seconds;
         metadata.generate_name.clone_from(&kept.generate_name);
-        // Manifests don't have it. Who brings an object back brings it along: the next apply is merged with what is there then.
+        // Manifests do not carry `last_applied`. A client that restores an object sends it, so that the next apply
+        // merges against the restored value.
         if metadata.last_applied.is_empty() {
             metadata.last_applied.clone_from(&kept.last_applied);
         }
@@ -352,6 +361,7 @@ fn without_server_fields(manifest: &Value) -> Value {
     manifest
 }
 
+/// Extracts the key from a manifest that failed to decode, for use in the error.
 fn named(value: &Value) -> Key {
     let text = |pointer: &str| value.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
     let kind = manifest::kind_by_name(&text("/kind")).unwrap_or(fairlead_proto::v1::Kind::Unspecified);
@@ -369,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_service_is_admitted_as_by_its_manifest() {
+    fn plain_service_decodes_same_as_its_manifest() {
         use fairlead_proto::v1::{
             IntOrString, ObjectMeta, ServicePort,
             int_or_string::Value::{Int, Str},
@@ -423,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn an_external_address_needs_a_range_that_allows_it() {
+    fn external_ip_must_be_in_allowed_range() {
         let allowed: [IpNet; 2] = ["198.51.100.0/24".parse().unwrap(), "2001:db8::/32".parse().unwrap()];
         let check = |addresses: &[&str], live: Option<&Object>, allowed: &[IpNet]| {
             let put = Put { object: Some(service(addresses).into()), ..Put::default() };
@@ -436,14 +446,14 @@ mod tests {
         assert_eq!(check(&[], None, &[]), [""; 0]);
         assert_eq!(check(&["198.51.100.7", "2001:db8::7"], None, &allowed), [""; 0]);
         assert_eq!(check(&["198.51.100.7", "203.0.113.1"], None, &allowed), ["spec.externalIPs[1]"]);
-        assert_eq!(check(&["198.51.100.7"], None, &[]), ["spec.externalIPs[0]"], "nothing is allowed unasked");
+        assert_eq!(check(&["198.51.100.7"], None, &[]), ["spec.externalIPs[0]"], "no range is allowed by default");
         let live = service(&["203.0.113.1"]);
-        assert_eq!(check(&["203.0.113.1"], Some(&live), &[]), [""; 0], "what it has stays");
+        assert_eq!(check(&["203.0.113.1"], Some(&live), &[]), [""; 0], "existing addresses stay allowed");
         assert_eq!(check(&["203.0.113.1", "203.0.113.2"], Some(&live), &[]), ["spec.externalIPs[1]"]);
     }
 
     #[test]
-    fn a_load_balancers_address_is_for_who_may_write_everywhere_or_of_an_allowed_range() {
+    fn load_balancer_ip_requires_cluster_write_access_or_allowed_range() {
         let service = |address: &str| {
             let ingress = vec![LoadBalancerIngress { ip: address.into(), ..LoadBalancerIngress::default() }];
             let status =
@@ -455,10 +465,10 @@ mod tests {
             let put = Put { object: Some(service(address).into()), status_only, ..Put::default() };
             permit(&put, live.map(service).as_ref(), Allowed { ranges: &ranges, balancers }).is_ok()
         };
-        assert!(!check("10.0.0.1", None, (false, false)), "an editor of a namespace takes nobody's traffic");
+        assert!(!check("10.0.0.1", None, (false, false)), "a namespace editor must not be able to intercept traffic");
         assert!(!check("10.0.0.1", Some("10.0.0.2"), (true, false)));
-        assert!(check("10.0.0.1", Some("10.0.0.1"), (true, false)), "what it has stays");
-        assert!(check("10.0.0.1", Some("10.0.0.2"), (false, false)), "the status stays as it was");
+        assert!(check("10.0.0.1", Some("10.0.0.1"), (true, false)), "existing addresses stay allowed");
+        assert!(check("10.0.0.1", Some("10.0.0.2"), (false, false)), "a normal update does not change the status");
         assert!(check("198.51.100.7", None, (false, false)) && check("", None, (false, false)));
         assert!(check("10.0.0.1", None, (false, true)) && check("10.0.0.1", Some("10.0.0.2"), (true, true)));
     }

@@ -1,4 +1,5 @@
-//! Answers about one object. It is sent as the state and the log have it: encoded, and decoded only for who looks into it.
+//! Responses that carry one object. The object stays in the encoded form that the state and the log use, and is decoded
+//! only on demand.
 
 use crate::api::status;
 use crate::grpc::framed::Framed;
@@ -10,31 +11,31 @@ use prost::Message as _;
 use std::sync::Arc;
 use tonic::Status;
 
-/// Tag of an [`ObjectResponse`]'s object.
+/// Protobuf field number of `object` in [`ObjectResponse`].
 const OBJECT: u32 = 1;
 
-/// An [`ObjectResponse`] with its object encoded.
+/// An [`ObjectResponse`] whose object is already encoded.
 #[derive(Clone, Debug, Default)]
 pub struct ObjectAnswer {
-    /// Of the object that was written.
+    /// The key of the written object, if the response is for a write.
     pub key: Option<Key>,
-    /// Encoded; empty = none.
+    /// The protobuf-encoded object, or empty if there is none.
     pub object: Bytes,
-    /// All but the object.
+    /// All other fields of the response.
     pub rest: ObjectResponse,
 }
 
 impl ObjectAnswer {
-    /// An object as it was read at a revision of the cluster.
+    /// Creates the response to a read at cluster revision `revision`.
     #[must_use]
     pub fn read(object: Bytes, revision: u64) -> Self {
         Self { key: None, object, rest: ObjectResponse { revision, ..ObjectResponse::default() } }
     }
 
-    /// What became of a write.
+    /// Creates the response to a write from its [`Outcome`].
     ///
     /// # Errors
-    /// It was rejected.
+    /// Returns the rejection as a [`Status`] if the state machine rejected the write.
     pub fn decided(outcome: Outcome, warnings: Vec<String>) -> Result<Self, Status> {
         if let Some(rejection) = outcome.rejection {
             return Err(status::rejected(rejection, outcome.revision));
@@ -44,27 +45,27 @@ impl ObjectAnswer {
         Ok(Self { key: key.as_ref().map(Key::from_wire), object, rest })
     }
 
-    /// The object; an empty one if there is none.
+    /// Decodes the object. Returns an empty object if there is none.
     #[must_use]
     pub fn decoded(&self) -> ObjectRef {
         Arc::new(decoded(&self.object))
     }
 
-    /// As tonic sends it.
+    /// Converts this into the decoded message that tonic expects.
     #[must_use]
     pub fn response(self) -> ObjectResponse {
         let object = (!self.object.is_empty()).then(|| decoded(&self.object));
         ObjectResponse { object, ..self.rest }
     }
 
-    /// The same as it goes over the wire.
+    /// Converts this into a gRPC frame without decoding the object.
     #[must_use]
     pub fn framed(self) -> Framed {
         Framed::with_field((OBJECT, &self.object), &self.rest)
     }
 }
 
-/// Servers encoded it: it can be decoded.
+/// Decodes an object. The servers encoded it, so decoding is not expected to fail.
 fn decoded(object: &Bytes) -> Object {
     Object::decode(object.clone()).unwrap_or_default()
 }
@@ -75,7 +76,7 @@ mod tests {
     use crate::machine::tests::service;
 
     #[test]
-    fn an_answer_is_the_same_decoded_and_on_the_wire() {
+    fn framed_and_decoded_responses_are_equal() {
         let object = Object::from(service("web"));
         for object in [object.encode_to_vec(), Vec::new()] {
             let mut answer = ObjectAnswer::read(object.into(), 7);

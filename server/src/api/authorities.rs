@@ -1,4 +1,4 @@
-//! The authorities: a newer one, the end of an old one, and what certificates there are.
+//! CA rotation and retirement, and the certificate listing.
 
 use crate::api::access::{AccessService, unsigned};
 use crate::api::status;
@@ -21,7 +21,8 @@ impl AccessService {
         let known = Self::signing(&self.state().await?, purpose)?;
         if let Some(oldest) = known.first().filter(|_| known.len() >= authority::GENERATIONS) {
             return Err(Status::failed_precondition(format!(
-                "{} generations are trusted already, and who knows only the oldest could not follow another: retire it first (`fairlead cert retire {} {}`)",
+                "cannot rotate the CA: the limit of {} trusted generations is reached, and clients that trust \
+                     only the oldest could not verify another; retire it first with `fairlead cert retire {} {}`",
                 known.len(),
                 purpose.name(),
                 oldest.generation
@@ -43,15 +44,18 @@ impl AccessService {
         let life = self.keeper()?.life();
         let known = Self::signing(&self.state().await?, purpose)?;
         let at = known.iter().position(|authority| authority.generation == request.generation).ok_or_else(|| {
-            Status::not_found(format!("there is no {} authority of generation {}", purpose.name(), request.generation))
+            Status::not_found(format!("{} CA generation {} does not exist", purpose.name(), request.generation))
         })?;
         let successor = known.get(at + 1).ok_or_else(|| {
-            Status::failed_precondition("the newest authority signs: make a newer one first (`fairlead cert rotate`)")
+            Status::failed_precondition("cannot retire the newest CA generation because it signs new certificates; create a newer one \
+                 first with `fairlead cert rotate`")
         })?;
-        // Who trusts an older one would go on trusting what this one signed, and couldn't follow to the newest without it.
+        // Clients that trust an older generation would keep trusting certificates signed by this one, and they need its
+        // cross-certificate to verify the newest generation.
         if let Some(older) = known.first().filter(|_| at > 0) {
             return Err(Status::failed_precondition(format!(
-                "generation {0} is older, and vouches for this one: retire it first (`fairlead cert retire {1} {0}`)",
+                "generation {0} is older and cross-signs this one; retire it first with `fairlead cert retire \
+                     {1} {0}`",
                 older.generation,
                 purpose.name()
             )));
@@ -59,13 +63,17 @@ impl AccessService {
         let retired = described(&known[at].certificate_pem, "").map(|shown| shown.subject).unwrap_or_default();
         if !request.force && retired == issuer {
             return Err(Status::failed_precondition(
-                "it signed the certificate that you show, so you would lock yourself out: make a new one first (`fairlead user create`), or use admin.yaml of a server's data directory, which is always of the newest authority",
+                "this CA generation signed your client certificate, so retiring it would lock you out; create \
+                     a new certificate with `fairlead user create`, or use admin.yaml from a server's data \
+                     directory, which is always signed by the newest generation",
             ));
         }
         let over = successor.made_at_ms.saturating_add(u64::try_from(life.as_millis()).unwrap_or(u64::MAX));
         if !request.force && now_ms() < over {
             return Err(Status::failed_precondition(format!(
-                "certificates that it signed may be in use until {}: retire it then, or say --force (nodes that have not renewed theirs must join anew; users need new certificates)",
+                "certificates signed by this CA generation may be in use until {}; retire it after that, or \
+                     pass --force (nodes that have not renewed their certificates must then rejoin, and users \
+                     need new certificates)",
                 rfc3339(over)
             )));
         }
@@ -74,7 +82,7 @@ impl AccessService {
         Ok(RetireAuthorityResponse {})
     }
 
-    /// The authorities, and this member's own certificates.
+    /// Returns the status of all CA certificates and of this member's own certificates.
     pub(super) async fn known_certificates(&self) -> Result<Vec<CertificateStatus>, Status> {
         let keeper = self.keeper()?;
         let state = self.state().await?;
@@ -96,26 +104,26 @@ impl AccessService {
     }
 }
 
-/// Who signed the certificate that the caller showed; empty: it showed none.
+/// Returns the issuer of the calling user's certificate, or an empty string if there is none.
 pub(super) fn issuer<T>(request: &Request<T>) -> String {
     let caller = request.extensions().get::<Caller>();
     caller.and_then(|caller| caller.issuer.as_deref()).unwrap_or_default().to_owned()
 }
 
 fn named_purpose(name: &str) -> Result<Purpose, Status> {
-    Purpose::named(name).ok_or_else(|| status::bad_request("an authority is client or peer"))
+    Purpose::named(name).ok_or_else(|| status::bad_request("the CA must be client or peer"))
 }
 
 fn described(pem: &str, what: &str) -> Option<CertificateStatus> {
     let chain = tls::certificates(pem, "the certificate").ok()?;
     let first = chain.first()?;
     let (_, parsed) = X509Certificate::from_der(first).ok()?;
-    let at = |seconds: i64| jiff::Timestamp::from_second(seconds).map(|at| at.to_string()).unwrap_or_default();
+    let format_time = |seconds: i64| jiff::Timestamp::from_second(seconds).map(|at| at.to_string()).unwrap_or_default();
     Some(CertificateStatus {
         what: what.to_owned(),
         subject: parsed.subject().to_string(),
-        not_before: at(parsed.validity().not_before.timestamp()),
-        not_after: at(parsed.validity().not_after.timestamp()),
+        not_before: format_time(parsed.validity().not_before.timestamp()),
+        not_after: format_time(parsed.validity().not_after.timestamp()),
         sha256: hex(&tls::sha256(first)),
         ..CertificateStatus::default()
     })

@@ -1,7 +1,9 @@
-//! Who may do what. Pure: a function of the bindings in the state, who calls and what it asks for. Denied unless allowed.
+//! Authorization. A decision depends only on the role bindings in the state, the caller and the request. Access is
+//! denied unless a role grants it.
 //!
-//! A table gives every RPC of the clients' port its class; an RPC that isn't in it is refused, and a test compares it
-//! with the descriptors. Where the namespace matters, the RPC's own function asks again.
+//! [`RPCS`] assigns an [`AccessClass`] to every RPC on the client port. An RPC that is missing from the table is
+//! denied, and a test compares the table with the protobuf descriptors. Handlers of namespaced RPCs also check the
+//! namespace.
 
 use crate::api::status;
 use crate::machine::State;
@@ -12,33 +14,33 @@ use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Problem};
 use tonic::{Code, Status};
 
-/// What somebody wants to do.
+/// The kind of access that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verb {
-    /// See objects, and what became of them.
+    /// Read objects and their history.
     Read,
-    /// Create, change, delete objects.
+    /// Create, update and delete objects.
     Write,
-    /// Say who may do what; change the cluster itself.
+    /// Manage access and the cluster itself.
     Admin,
 }
 
-/// What somebody may do. Each role may do what the ones before it may.
+/// A set of permissions. Each role includes the permissions of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Reads.
+    /// Allows [`Verb::Read`].
     Viewer,
-    /// Writes.
+    /// Also allows [`Verb::Write`].
     Editor,
-    /// Everything.
+    /// Allows everything.
     Admin,
 }
 
 impl Role {
-    /// All, the least first.
+    /// All roles, from least to most privileged.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Editor, Self::Admin];
 
-    /// As it is stored and typed.
+    /// Returns the name used in storage and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -48,7 +50,7 @@ impl Role {
         }
     }
 
-    /// By its name.
+    /// Returns the role called `name`, if there is one.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.name() == name)
@@ -64,7 +66,7 @@ impl Role {
 }
 
 impl Verb {
-    /// As it is typed.
+    /// Returns the name used on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -74,7 +76,7 @@ impl Verb {
         }
     }
 
-    /// By its name.
+    /// Returns the verb called `name`, if there is one.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         [Self::Read, Self::Write, Self::Admin].into_iter().find(|one| one.name() == name)
@@ -89,24 +91,24 @@ impl Verb {
     }
 }
 
-/// Who may call an RPC at all.
+/// The callers that may invoke an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
-    /// Everybody, also who shows nothing.
+    /// Any caller, including anonymous ones.
     Public,
-    /// Nodes.
+    /// Nodes only.
     Node,
-    /// Members and administrators.
+    /// Members and cluster-wide administrators.
     Member,
-    /// Whoever showed who it is.
+    /// Any authenticated caller.
     Known,
-    /// Users; the function decides by namespace.
+    /// Any user. The handler checks the user's role in the request's namespace.
     ByNamespace,
-    /// Users who may do this in the whole cluster.
+    /// Users whose cluster-wide role allows the verb.
     Everywhere(Verb),
 }
 
-/// Every RPC of the clients' port.
+/// The access class of every RPC on the client port.
 pub const RPCS: &[(&str, Class)] = &[
     ("fairlead.v1.Bootstrap/Enroll", Class::Public),
     ("fairlead.v1.Bootstrap/Renew", Class::Node),
@@ -154,21 +156,21 @@ pub const RPCS: &[(&str, Class)] = &[
     ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Class::Known),
 ];
 
-/// The name of an RPC, for metrics: those of others' are one.
+/// Returns the RPC name to use as a metric label. All unknown paths map to `other`.
 #[must_use]
 pub fn name(path: &str) -> &'static str {
     let rpc = path.strip_prefix('/').unwrap_or(path);
     RPCS.iter().map(|(name, _)| *name).find(|name| *name == rpc).unwrap_or("other")
 }
 
-/// Whether somebody may call an RPC, as far as its path says. `path` is `/service/method`.
+/// Checks whether `identity` may call the RPC at `path`, which has the form `/service/method`.
 ///
 /// # Errors
-/// UNAUTHENTICATED for who showed nothing, else PERMISSION_DENIED.
+/// Returns `UNAUTHENTICATED` for anonymous callers and `PERMISSION_DENIED` for others.
 pub fn call(state: &State, identity: &Identity, path: &str) -> Result<(), Status> {
     let rpc = path.strip_prefix('/').unwrap_or(path);
     let class = RPCS.iter().find(|(name, _)| *name == rpc).map(|(_, class)| *class);
-    let refuse = || Err(denied(identity, &format!("{identity} may not call {rpc}")));
+    let refuse = || Err(denied(identity, &format!("{identity} is not allowed to call {rpc}")));
     match (class, identity) {
         (Some(Class::Public), _) | (_, Identity::Unsecured) => Ok(()),
         (_, Identity::Anonymous) => Err(denied(identity, "")),
@@ -182,40 +184,40 @@ pub fn call(state: &State, identity: &Identity, path: &str) -> Result<(), Status
     }
 }
 
-/// Whether somebody may do something in a namespace; the empty one means the whole cluster.
+/// Checks whether `identity` may perform `verb` in `namespace`. An empty namespace means cluster-wide.
 ///
 /// # Errors
-/// UNAUTHENTICATED for who showed nothing, else PERMISSION_DENIED.
+/// Returns `UNAUTHENTICATED` for anonymous callers and `PERMISSION_DENIED` for others.
 pub fn may(state: &State, identity: &Identity, (verb, namespace): (Verb, &str)) -> Result<(), Status> {
     if *identity == Identity::Unsecured || highest(state, identity, namespace).is_some_and(|role| role.may(verb)) {
         return Ok(());
     }
-    let place = if namespace.is_empty() { "the whole cluster".to_owned() } else { format!("namespace {namespace:?}") };
+    let place = if namespace.is_empty() { "cluster-wide".to_owned() } else { format!("in namespace {namespace:?}") };
     let role = verb.role().name();
     let hint = match (identity, namespace.is_empty()) {
         (Identity::User { .. }, true) => {
-            format!(": an administrator gives it by `fairlead auth bind {identity} --role {role}`")
+            format!("; an administrator can grant it with `fairlead auth bind {identity} --role {role}`")
         }
         (Identity::User { .. }, false) => {
-            format!(": an administrator gives it by `fairlead auth bind {identity} --role {role} -n {namespace}`")
+            format!("; an administrator can grant it with `fairlead auth bind {identity} --role {role} -n {namespace}`")
         }
         _ => String::new(),
     };
-    Err(denied(identity, &format!("{identity} has no role {role} in {place}{hint}")))
+    Err(denied(identity, &format!("{identity} does not have the {role} role {place}{hint}")))
 }
 
-/// Whether somebody may do something with an object.
+/// Checks whether `identity` may perform `verb` on the object at `key`.
 ///
 /// # Errors
-/// As [`may`].
+/// See [`authorize`].
 pub fn may_with(state: &State, identity: &Identity, (verb, key): (Verb, &Key)) -> Result<(), Status> {
-    // Whoever may look into a namespace may see that it is there.
+    // Read access within a namespace includes reading the Namespace object itself.
     let own = key.kind == Kind::Namespace && verb == Verb::Read;
     let namespace = if own { &key.name } else { &key.namespace };
     may(state, identity, (verb, namespace))
 }
 
-/// The highest role that somebody has in a namespace.
+/// Returns the highest role that `identity` has in `namespace`, including cluster-wide bindings.
 #[must_use]
 pub fn highest(state: &State, identity: &Identity, namespace: &str) -> Option<Role> {
     let Identity::User { name, groups, .. } = identity else {
@@ -243,7 +245,8 @@ fn denied(identity: &Identity, why: &str) -> Status {
         Identity::Anonymous => (
             Code::Unauthenticated,
             "Unauthorized",
-            "no certificate or token was shown: give one in the client configuration (--config), or a token by --token-file"
+            "no client certificate or token was provided; set one in the client configuration (--config), or \
+                 pass --token-file"
                 .to_owned(),
         ),
         _ => (Code::PermissionDenied, "Forbidden", why.to_owned()),
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_holds_where_it_was_given_and_nowhere_else() {
+    fn role_applies_only_in_its_namespace() {
         let mut world = World::new();
         bind(&mut world, "user:bob", Role::Editor, "team");
         bind(&mut world, "group:ops", Role::Viewer, "");
@@ -302,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_table_is_refused() {
+    fn denies_rpc_missing_from_table() {
         let world = World::new();
         let state = &world.snapshot.state;
         for path in ["/fairlead.v1.Objects/Nothing", "/", "", "/fairlead.internal.v1.Peer/Vote"] {

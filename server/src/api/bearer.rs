@@ -1,8 +1,9 @@
-//! Who calls with a bearer token: a user's, where no certificate was shown. Both doors ask here, Kubernetes' and gRPC's.
+//! Bearer token authentication for users who present no client certificate. The gRPC and REST APIs both use it.
 //!
-//! INVARIANT: a token counts by a state that a quorum confirmed after the call came. So a revocation that was acknowledged
-//! holds on every member at once, also on one that lags; and where no quorum confirms anything, no token opens anything.
-//! Streams that were opened before are ended within `LOOK_EVERY` of what this member knows.
+//! Invariant: a token is checked against a linearizable read that starts after the request arrives. An acknowledged
+//! revocation therefore takes effect on every member immediately, including lagging ones, and no token is accepted
+//! without a quorum. Streams that are already open are closed within `RECHECK_INTERVAL` of this member applying the
+//! revocation.
 
 use crate::api::busy::Busy;
 use crate::api::guard::too_many;
@@ -26,10 +27,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// Between two looks at the token of an open stream.
+/// How often the token of an open stream is rechecked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Tells who shows a token.
+/// Authenticates callers by their bearer token.
 #[derive(Clone)]
 pub struct Bearers {
     consensus: Consensus,
@@ -37,34 +38,39 @@ pub struct Bearers {
 }
 
 impl Bearers {
-    /// By a member's state; who shows tokens takes a place among those that are busy.
+    /// Creates an authenticator. Token checks count against the caller's in-flight request limit.
     #[must_use]
     pub fn new(consensus: Consensus, busy: Arc<Busy>) -> Self {
         Self { consensus, busy }
     }
 
-    /// Who calls: whom its certificate names, else whose token its headers have. They lose it: nothing behind this needs it.
+    /// Returns the caller's identity: that of its client certificate if it has one, otherwise the owner of its bearer
+    /// token.
+    ///
+    /// Removes the `Authorization` header, which no later layer needs.
     ///
     /// # Errors
-    /// UNAUTHENTICATED for a token that isn't good; RESOURCE_EXHAUSTED or UNAVAILABLE if that can't be told.
+    /// Returns `UNAUTHENTICATED` for an invalid token, and `RESOURCE_EXHAUSTED` or `UNAVAILABLE` if the token cannot be
+    /// checked.
     pub async fn identify(&self, shown: &Identity, headers: &mut HeaderMap) -> Result<Identity, Status> {
         let Some(text) = offered(shown, headers).map(str::to_owned) else {
             headers.remove(AUTHORIZATION);
             return Ok(shown.clone());
         };
         headers.remove(AUTHORIZATION);
-        // What can't be one costs no round, and guesses take the places of those who are nobody.
+        // A malformed token is rejected without a quorum read. Unknown tokens count against the anonymous identity's
+        // limit, so guessing cannot use up a user's.
         let token: UserToken = text.parse().map_err(|_| refused())?;
         let known = owner(&self.consensus.local().state, &token, now_ms()).unwrap_or_default();
-        let _place = self.busy.place(&known, true).ok_or_else(|| too_many(&known))?;
+        let _permit = self.busy.place(&known, true).ok_or_else(|| too_many(&known))?;
         let confirmed = self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
         owner(&confirmed.state, &token, now_ms()).ok_or_else(|| {
-            tracing::debug!(id = token.id, "refused: a token that is not good");
+            tracing::debug!(id = token.id, "rejected an invalid bearer token");
             refused()
         })
     }
 
-    /// Comes when somebody's token is good no longer; never for who showed none.
+    /// Completes when the token of `identity` expires or is deleted. Never completes if the caller did not use a token.
     pub async fn over(self, who: Identity) {
         if who.token().is_none() {
             std::future::pending::<()>().await;
@@ -75,7 +81,7 @@ impl Bearers {
     }
 }
 
-/// The token that is to be looked at: a certificate comes first, as in kube-apiserver.
+/// Returns the bearer token to check, if any. A client certificate takes precedence, as in kube-apiserver.
 #[must_use]
 pub fn offered<'a>(shown: &Identity, headers: &'a HeaderMap) -> Option<&'a str> {
     if *shown != Identity::Anonymous {
@@ -84,14 +90,14 @@ pub fn offered<'a>(shown: &Identity, headers: &'a HeaderMap) -> Option<&'a str> 
     token_of(headers.get(AUTHORIZATION)?.to_str().ok()?)
 }
 
-/// The token of an Authorization header (apiserver's pkg/authentication/request/bearertoken).
+/// Extracts the token from an `Authorization` header, like apiserver's `pkg/authentication/request/bearertoken`.
 fn token_of(header: &str) -> Option<&str> {
     let mut parts = header.trim().splitn(3, ' ');
     let scheme = parts.next()?;
     parts.next().filter(|token| scheme.eq_ignore_ascii_case("bearer") && !token.is_empty())
 }
 
-/// Whom a token is of, at a time by this member's clock; `None` = it is good for nothing.
+/// Returns the owner of `token`, or `None` if the token is not valid at `now_ms` (this member's clock).
 fn owner(state: &State, token: &UserToken, now_ms: u64) -> Option<Identity> {
     let stored = good(state, &token.id, now_ms).filter(|stored| token.matches(&stored.secret_hash))?;
     Some(Identity::User {
@@ -101,7 +107,7 @@ fn owner(state: &State, token: &UserToken, now_ms: u64) -> Option<Identity> {
     })
 }
 
-/// Whether what somebody showed is still good; a certificate is, here.
+/// Returns whether the credential of `identity` is still valid. Certificates are not rechecked and always pass.
 fn holds(state: &State, who: &Identity, now_ms: u64) -> bool {
     who.token().is_none_or(|id| good(state, id, now_ms).is_some())
 }
@@ -113,14 +119,15 @@ fn good<'a>(state: &'a State, id: &str, now_ms: u64) -> Option<&'a StoredToken> 
     }
 }
 
-/// A token is not good. Neither what is wrong with it nor the token is said.
+/// Returns the error for an invalid token. It reveals neither the token nor why it is invalid.
 #[must_use]
 pub fn refused() -> Status {
-    let message = "the bearer token is not valid: it is unknown, expired or was deleted; an administrator makes a new one by `fairlead user token create`".to_owned();
+    let message = "the bearer token is not valid: it is unknown, expired or deleted; an administrator can create a new one \
+         with `fairlead user token create`".to_owned();
     status::status(Code::Unauthenticated, Problem { reason: "Unauthorized".into(), message, ..Problem::default() })
 }
 
-/// A body that ends with a last frame as soon as something has come.
+/// A body that ends early, with a given final frame, when a future completes.
 pub struct Until<B> {
     inner: Option<B>,
     over: Pin<Box<dyn Future<Output = ()> + Send>>,
@@ -128,7 +135,7 @@ pub struct Until<B> {
 }
 
 impl<B> Until<B> {
-    /// Of a body; `over` is what comes.
+    /// Wraps `inner`. Once `signal` completes, the body yields `final_frame` and ends.
     pub fn new(inner: B, over: impl Future<Output = ()> + Send + 'static, last: Frame<Bytes>) -> Self {
         Self { inner: Some(inner), over: Box::pin(over), last: Some(last) }
     }
@@ -140,7 +147,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Until<B> {
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         if self.inner.is_some() && self.over.as_mut().poll(cx).is_ready() {
-            // Its source is let go at once, and what it had is not told any more.
+            // Drop the inner body now, discarding any frames that it has buffered.
             self.inner = None;
             return Poll::Ready(self.last.take().map(Ok));
         }
@@ -182,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_its_owner_until_it_expires_or_is_deleted() {
+    fn token_is_valid_until_expired_or_deleted() {
         let mut world = World::newest();
         let token = UserToken { id: "0123456789".into(), secret: "0f".repeat(16) };
         assert_eq!(owner(world.state(), &token, NOW), None);
@@ -203,11 +210,11 @@ mod tests {
         assert!(!holds(world.state(), &bob, NOW + 1_000));
         world.run(command::Kind::DeleteAccess(DeleteAccess { key: user_token_key(&token.id) }));
         assert!(owner(world.state(), &token, NOW).is_none() && !holds(world.state(), &bob, NOW));
-        assert!(holds(world.state(), &Identity::user("bob", Vec::new()), NOW), "a certificate stays what it is");
+        assert!(holds(world.state(), &Identity::user("bob", Vec::new()), NOW), "certificates are not rechecked");
     }
 
     #[test]
-    fn the_header_is_read_as_kubernetes_does_and_a_certificate_comes_first() {
+    fn parses_header_like_kubernetes_and_prefers_certificate() {
         for (header, token) in [
             ("Bearer abc", Some("abc")),
             ("bearer abc", Some("abc")),
@@ -231,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_ends_with_its_last_frame_when_it_is_over() {
+    async fn body_ends_with_final_frame_on_signal() {
         let (end, ended) = tokio::sync::oneshot::channel::<()>();
         let (to, from) = tokio::sync::mpsc::channel(4);
         let lines = tokio_stream::wrappers::ReceiverStream::new(from).map(Ok::<Bytes, std::io::Error>);
@@ -246,8 +253,8 @@ mod tests {
         to.send(Bytes::from_static(b"two")).await.unwrap();
         end.send(()).unwrap();
         assert_eq!(data(next().await).unwrap(), "the end");
-        assert!(next().await.is_none() && to.is_closed(), "who feeds it hears that it is gone");
-        // One that ends by itself ends as it did.
+        assert!(next().await.is_none() && to.is_closed(), "the sender must see that the body was dropped");
+        // A body that ends before the signal gets no final frame.
         let mut body = Until::new(axum::body::Body::from("all"), std::future::pending(), Frame::data(Bytes::new()));
         let mut next = async || std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await;
         assert_eq!(data(next().await).unwrap(), "all");

@@ -1,4 +1,4 @@
-//! The `Bootstrap` service: the first certificate for a join token, and a node's next ones.
+//! The `Bootstrap` gRPC service: exchanges a join token for a first certificate, and renews node certificates.
 
 use crate::api::access::{AccessService, bounded_request, is_expired, short, tokens, unsigned};
 use crate::api::guard::caller;
@@ -21,7 +21,8 @@ impl AccessService {
         check_joiner(&state, request)?;
         if request.role == "agent" && self.is_heard(&state, &request.name).await {
             return Err(Status::already_exists(format!(
-                "the node {0:?} is live: stop its agent and wait until it counts as dead, or choose another --node-name",
+                "node {0:?} is live; stop its agent and wait for its lease to expire, or choose another \
+                     --node-name",
                 request.name
             )));
         }
@@ -40,14 +41,17 @@ impl AccessService {
         } else {
             answer.certificate = sign(&client, Subject::Node(name), &request.certificate_request)?;
         }
-        // The last word: a token for a single use is used up in the log, before the certificate is given.
+        // Record the use in the Raft log last, but before returning the certificate, so that a single-use token yields
+        // only one.
         let by = format!("{}:{}", if request.role == "server" { "member" } else { "node" }, request.name);
         self.propose(command::Kind::UseToken(UseToken { id: token.id, secret_hash: token.secret_hash, by })).await?;
         Ok(answer)
     }
 
-    /// Whether a node is live, and was heard within its grace. Where most nodes fall silent at once no lease ends (see
-    /// `controller::lease`), but those that lost everything must get in again.
+    /// Returns whether the node has an unexpired lease and sent a heartbeat within its grace period.
+    ///
+    /// The lease alone is not enough: when most nodes stop at once, the lease controller expires no leases, but nodes
+    /// that lost their credentials must still be able to enroll again.
     async fn is_heard(&self, state: &State, name: &str) -> bool {
         let Some(lease) = state.leases().find(|lease| lease.node == name && !lease.expired) else {
             return false;
@@ -66,9 +70,10 @@ impl bootstrap_server::Bootstrap for AccessService {
         let about = format!("{} {:?} token {:?}", request.role, short(&request.name), short(&request.token_id));
         match self.enroll_with(&request).await {
             Ok(answer) => self.noted((&who, "Enroll"), &about, Ok(answer)),
-            // Anybody may try: that must not push others' words out of the log.
+            // Failures are not audited: any caller can attempt to enroll, and could push other records out of the audit
+            // log.
             Err(refused) => {
-                tracing::warn!(about, "nobody joined: {}", refused.message());
+                tracing::warn!(about, "rejected an enrollment request: {}", refused.message());
                 Err(refused)
             }
         }
@@ -76,7 +81,7 @@ impl bootstrap_server::Bootstrap for AccessService {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<EnrollResponse>, Status> {
         let Identity::Node(name) = caller(&request) else {
-            return Err(Status::failed_precondition("only nodes renew their certificates here"));
+            return Err(Status::failed_precondition("only nodes can renew their certificates with this RPC"));
         };
         let request = request.into_inner();
         bounded_request(&request.certificate_request)?;
@@ -90,7 +95,8 @@ impl bootstrap_server::Bootstrap for AccessService {
     }
 }
 
-/// The token of a request, if it opens this door. What is wrong with it is not said: that would help guessing.
+/// Returns the request's join token if it is valid for the requested role. The error does not give the exact reason,
+/// which would help with guessing.
 fn valid_token(state: &State, request: &EnrollRequest) -> Result<StoredToken, Status> {
     let found = tokens(state).find(|token| token.id == request.token_id);
     found
@@ -99,12 +105,13 @@ fn valid_token(state: &State, request: &EnrollRequest) -> Result<StoredToken, St
         .cloned()
         .ok_or_else(|| {
             Status::unauthenticated(
-                "the join token is not valid for this: it is unknown, used up, expired or for another role (`fairlead token list` shows them)",
+                "the join token is not valid for this request: it is unknown, already used, expired or for a \
+                     different role; check it with `fairlead token list`",
             )
         })
 }
 
-/// A name that is in use is not given to another host.
+/// Checks that the requested name is well-formed and, for a server, not used by an existing member.
 fn check_joiner(state: &State, request: &EnrollRequest) -> Result<(), Status> {
     let name = &request.name;
     if !is_dns1123_subdomain(name) {
@@ -112,7 +119,8 @@ fn check_joiner(state: &State, request: &EnrollRequest) -> Result<(), Status> {
     }
     if request.role == "server" && state.members().any(|member| member.name == *name) {
         return Err(Status::already_exists(format!(
-            "a member is called {name:?} already: remove it first if it is gone (`fairlead member remove {name}`), or choose another --name"
+            "a member named {name:?} already exists; if that server is gone, remove it with `fairlead member \
+                 remove {name}`, otherwise choose another --name"
         )));
     }
     Ok(())

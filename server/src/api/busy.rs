@@ -1,5 +1,5 @@
-//! What each identity has under way: requests, and answers that it hasn't taken yet. Whoever has as much as it gets is refused more,
-//! and holds up nobody else.
+//! Per-identity limits on in-flight requests and on response bytes that the client has not read yet. A caller at its
+//! limit is rejected and does not delay other callers.
 
 use crate::pki::Identity;
 use bytes::Bytes;
@@ -12,28 +12,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Requests of one identity under way at once.
+/// Maximum number of in-flight requests per identity.
 const MOST: usize = 256;
-/// The same where all are one, in plaintext.
+/// Maximum number of in-flight requests without TLS, where all callers share one identity.
 const MOST_UNSECURED: usize = 4_096;
-/// Bytes of large answers that wait for their clients, of all identities and of one. Whoever waits for none gets any answer.
+/// Maximum unread bytes in large responses, across all identities. An identity with no unread large response is exempt
+/// from this limit and the per-identity one.
 const WAITING: usize = 256 << 20;
+/// Maximum unread bytes in large responses per identity.
 const WAITING_OF_ONE: usize = 128 << 20;
-/// An answer must be taken within this, as from kube-apiserver (`--request-timeout`).
+/// Time a client has to read a large response, like kube-apiserver's `--request-timeout`.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
-/// Answers up to this size, bytes, are not counted, and let go with their connection only.
+/// Responses up to this many bytes do not count towards the byte limits and have no read timeout.
 const SMALL: usize = 64 * 1024;
-/// Bytes given to a connection at once: what it was given stays in memory until it is sent.
+/// Maximum bytes handed to the connection at once. They stay in memory until they are sent.
 const PIECE: usize = 64 * 1024;
 
-/// Requests and answers under way, by who sent them; a user's are counted as one's, whatever it showed.
+/// Tracks in-flight requests and unread response bytes per identity. A user counts as one identity regardless of how it
+/// authenticated.
 #[derive(Default)]
 pub struct Busy(Mutex<Shares>);
 
 #[derive(Default)]
 struct Shares {
     of: HashMap<Identity, Share>,
-    /// Bytes of all answers that wait.
+    /// Unread response bytes across all identities.
     waiting: usize,
 }
 
@@ -44,8 +47,9 @@ struct Share {
 }
 
 impl Busy {
-    /// A place for one more request; `None` = this identity has as many as it gets. A request that only `reads` may be refused
-    /// when its answer is there.
+    /// Acquires a permit for one request, or returns `None` if `identity` is at its limit.
+    ///
+    /// A `read_only` request has no side effects, so it can still be rejected once the size of its response is known.
     pub fn place(self: &Arc<Self>, identity: &Identity, reads: bool) -> Option<Place> {
         let most = if *identity == Identity::Unsecured { MOST_UNSECURED } else { MOST };
         let identity = identity.person();
@@ -63,17 +67,19 @@ impl Busy {
     }
 }
 
-/// One request's place, until its answer is taken.
+/// A permit for one request, held until the client has read the response.
 pub struct Place {
     busy: Arc<Busy>,
     identity: Identity,
     reads: bool,
-    /// Bytes of its answer.
+    /// Bytes reserved for the response.
     waiting: usize,
 }
 
 impl Place {
-    /// Makes room for an answer of so many bytes; false = too much waits already. What was written is always told.
+    /// Reserves `bytes` for the response. Returns `false` if that would exceed a byte limit.
+    ///
+    /// Always succeeds for a write, whose result must be reported.
     #[must_use]
     pub fn weigh(&mut self, bytes: usize) -> bool {
         if bytes <= SMALL {
@@ -107,14 +113,15 @@ impl Drop for Place {
     }
 }
 
-/// A body of which the first frame is there: a gRPC message is encoded when it is asked for, and its length is known then.
+/// A body whose first frame has been fetched. A gRPC message is encoded on the first poll, so its length is known only
+/// then.
 pub struct Begun<B: Body> {
     first: Option<Result<Frame<Bytes>, B::Error>>,
     rest: B,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Begun<B> {
-    /// Waits for the first frame of a body.
+    /// Waits for the first frame of the body.
     pub async fn new(mut rest: B) -> Self {
         Self { first: rest.frame().await, rest }
     }
@@ -135,7 +142,7 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for Begun<B> {
         self.first.is_none() && self.rest.is_end_stream()
     }
 
-    /// No upper bound, with which a gRPC answer would have a length in its head.
+    /// Sets no upper bound, because an exact size would add a `content-length` header to the gRPC response.
     fn size_hint(&self) -> SizeHint {
         let first = self.first.as_ref().and_then(|first| first.as_ref().ok()?.data_ref()).map_or(0, Bytes::len);
         let mut hint = SizeHint::new();
@@ -144,26 +151,26 @@ impl<B: Body<Data = Bytes, Error: Unpin> + Unpin> Body for Begun<B> {
     }
 }
 
-/// An answer's body with the place of its request.
+/// A response body that holds its request's [`InflightPermit`].
 pub enum Held<B> {
-    /// It goes out as it is.
+    /// A body that is sent unchanged.
     Small(B, Place),
-    /// It goes out in pieces. If it isn't taken in time it is let go, and its connection hears an error.
+    /// A body that is sent in chunks. If the client does not read it in time, it is dropped and the stream fails.
     Large(Arc<Mutex<Large<B>>>),
 }
 
-/// What is left of a large answer.
+/// The state of a large response body.
 pub enum Large<B> {
-    /// Its body, and what this gave last.
+    /// Still being sent: the body, the unsent part of its current frame, and the permit.
     Waits(B, Bytes, Place),
-    /// All of it was taken.
+    /// Sent completely.
     Taken,
-    /// It was let go.
+    /// Dropped because the client did not read it in time.
     Late,
 }
 
 impl<B: Body<Data = Bytes> + Unpin + Send + 'static> Held<B> {
-    /// Holds a body.
+    /// Wraps `body`, and starts the read timeout if `permit` has bytes reserved.
     pub fn new(body: B, place: Place) -> Self {
         if place.waiting == 0 {
             return Self::Small(body, place);
@@ -180,7 +187,7 @@ impl<B: Body<Data = Bytes> + Unpin + Send + 'static> Held<B> {
     }
 }
 
-/// A connection that doesn't take its answer isn't asked for more, so that only this lets the answer go.
+/// Drops a response that is still unread. This needs a timer, because the body of a stalled stream is never polled.
 fn late<B>(held: &Mutex<Large<B>>) {
     let mut held = held.lock().unwrap_or_else(PoisonError::into_inner);
     if matches!(*held, Large::Waits(..)) {
@@ -200,7 +207,7 @@ where
         let (body, left) = match self {
             Self::Waits(body, left, _) => (body, left),
             Self::Taken => return Poll::Ready(None),
-            Self::Late => return Poll::Ready(Some(Err("the answer was not taken in time".into()))),
+            Self::Late => return Poll::Ready(Some(Err("the client did not read the response in time".into()))),
         };
         if left.is_empty() {
             match ready!(Pin::new(body).poll_frame(cx)) {
@@ -263,12 +270,12 @@ mod tests {
     use crate::pki::identity::Proof;
 
     #[test]
-    fn nobody_takes_anothers_place() {
+    fn limits_requests_per_identity() {
         let busy: Arc<Busy> = Arc::default();
         let (node, user) = (Identity::Node("n".into()), Identity::user("u", Vec::new()));
         let mut places: Vec<Place> = (0..MOST).map(|_| busy.place(&node, true).unwrap()).collect();
         assert!(busy.place(&node, true).is_none() && busy.place(&user, true).is_some());
-        // Another proof is no other user.
+        // A user has one limit across authentication methods.
         let (one, other) = (Proof::Certificate, Proof::Token("0123456789".into()));
         let bob = |proof: &Proof| Identity::User { name: "bob".into(), groups: Vec::new(), proof: proof.clone() };
         let bobs: Vec<Place> = (0..MOST).map(|_| busy.place(&bob(&one), true).unwrap()).collect();
@@ -277,21 +284,21 @@ mod tests {
         places.pop();
         assert!(busy.place(&node, true).is_some());
         drop(places);
-        assert!(busy.lock().of.is_empty(), "who asks for nothing takes no memory");
+        assert!(busy.lock().of.is_empty(), "idle identities must not be tracked");
     }
 
     #[test]
-    fn answers_that_nobody_takes_are_bounded_for_each_and_for_all() {
+    fn limits_unread_bytes_per_identity_and_in_total() {
         let busy: Arc<Busy> = Arc::default();
         let asks = |name: &str| busy.place(&Identity::user(name, Vec::new()), true).unwrap();
         let (mut first, mut second) = (asks("a"), asks("a"));
-        assert!(first.weigh(2 * WAITING), "who waits for nothing gets any answer");
-        assert!(!second.weigh(SMALL + 1) && second.weigh(SMALL), "small ones always");
+        assert!(first.weigh(2 * WAITING), "the first large response is always allowed");
+        assert!(!second.weigh(SMALL + 1) && second.weigh(SMALL), "small responses are always allowed");
         let (mut other, mut more) = (asks("b"), asks("b"));
-        assert!(other.weigh(SMALL + 1) && !more.weigh(SMALL + 1), "all together have too much");
+        assert!(other.weigh(SMALL + 1) && !more.weigh(SMALL + 1), "the total limit is exceeded");
         assert!(
             busy.place(&Identity::user("b", Vec::new()), false).unwrap().weigh(WAITING),
-            "what was written is told"
+            "the response to a write is always allowed"
         );
         drop(first);
         assert!(more.weigh(WAITING_OF_ONE - SMALL - 1) && !asks("b").weigh(SMALL + 1) && second.weigh(SMALL + 1));
@@ -301,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_comes_in_pieces_and_is_let_go_when_it_is_late() {
+    async fn chunks_large_response_and_drops_it_on_timeout() {
         let busy: Arc<Busy> = Arc::default();
         let bytes = Bytes::from(vec![7; 3 * PIECE + 1]);
         let held = || {
@@ -323,7 +330,7 @@ mod tests {
         let mut late = held();
         assert_eq!(next(&mut late).await, Some(Ok(PIECE)));
         tokio::time::sleep(TAKEN_WITHIN + Duration::from_secs(1)).await;
-        assert_eq!(busy.lock().waiting, 0, "nothing is kept for it");
-        assert!(next(&mut late).await.unwrap().unwrap_err().contains("not taken in time"));
+        assert_eq!(busy.lock().waiting, 0, "the reserved bytes must be released");
+        assert!(next(&mut late).await.unwrap().unwrap_err().contains("did not read the response in time"));
     }
 }

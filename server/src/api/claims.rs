@@ -1,12 +1,14 @@
-//! What whoever writes a service should hear of its addresses from outside: Kubernetes takes them as they are, and nodes can lead
-//! each of them to one service only. Pure.
+//! Warnings about a written Service's external addresses, and about ignored status fields. Performs no IO.
+//!
+//! Kubernetes accepts conflicting external addresses, but nodes can route each address and port to only one Service.
 
 use crate::machine::State;
 use fairlead_proto::v1::{Kind, Object, Service};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Warnings about a service that was written. `may_see`: whether its writer may know what is in a namespace.
+/// Returns address conflict warnings for a Service that was just written. `may_see` returns whether the caller may read
+/// a namespace; Services in namespaces that it cannot read are not named.
 pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool) -> Vec<String> {
     let Some(service) = written.as_service() else { return Vec::new() };
     let key = written.key();
@@ -15,7 +17,7 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
         let owner = address.parse::<IpAddr>().ok().and_then(|address| state.service_at(address));
         if owner.is_some_and(|owner| *owner != key) {
             warnings
-                .push(format!("{address} is the ClusterIP of another service, which keeps it: no node leads it here"));
+                .push(format!("{address} is the ClusterIP of another service; nodes will not route it to this service"));
             continue;
         }
         let others = state.held_after(Kind::Service, "", None).filter(|(other, _)| **other != key);
@@ -27,23 +29,24 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
         if let Some((rival, _)) = rivals.into_iter().next() {
             let whose = match may_see(&rival.namespace) {
                 true => format!("service {}/{}", rival.namespace, rival.name),
-                false => "a service of another namespace".to_owned(),
+                false => "a service in another namespace".to_owned(),
             };
             warnings.push(format!(
-                "{address} is claimed by {whose}, too, at the same port: only one of them gets its traffic"
+                "{address} is also claimed by {whose} on the same port; only one of the two services will \
+                     receive its traffic"
             ));
         }
     }
     warnings
 }
 
-/// A status that was given with a write that leaves the status as it was.
+/// Returns a warning if the request set status addresses that the write left unchanged.
 pub fn ignored_status(given: &Object, written: &Object) -> Option<String> {
     let address = |object: &Object| object.as_pod().and_then(|pod| Some(pod.status.as_ref()?.pod_ip.clone()));
     if let Some(given) = address(given).filter(|given| !given.is_empty())
         && address(written).is_some_and(|kept| kept != given)
     {
-        return Some("status.podIP stays as it was: --subresource=status writes it".to_owned());
+        return Some("status.podIP was not changed; use --subresource=status to update it".to_owned());
     }
     let ingress =
         |object: &Object| object.as_service().and_then(|service| service.status.as_ref()?.load_balancer.clone());
@@ -53,10 +56,10 @@ pub fn ignored_status(given: &Object, written: &Object) -> Option<String> {
     };
     let kept = ingress(written).unwrap_or_default();
     (addresses(&given) != addresses(&kept))
-        .then(|| "status.loadBalancer stays as it was: --subresource=status writes it".to_owned())
+        .then(|| "status.loadBalancer was not changed; use --subresource=status to update it".to_owned())
 }
 
-/// Addresses that a service has beside its ClusterIPs.
+/// Returns a Service's external IPs and load balancer ingress IPs.
 fn outside(service: &Service) -> BTreeSet<&str> {
     let external = service.spec.iter().flat_map(|spec| &spec.external_ips).map(String::as_str);
     let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
@@ -94,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn who_claims_what_another_service_has_is_told() {
+    fn warns_about_address_claimed_by_another_service() {
         let mut world = World::new();
         let mut write = |object: Object| {
             let outcome = world.run(command::Kind::Put(Put { object: Some(object.into()), ..Put::default() })).answer();
@@ -110,8 +113,8 @@ mod tests {
         let thief = write(service(("default", "thief"), &own, 80));
         let state = &world.snapshot.state;
         let told = |object: &Object, sees: bool| warnings(state, object, |_| sees).join("\n");
-        assert!(told(&second, true).contains("claimed by service default/first, too"), "{}", told(&second, true));
-        assert!(told(&second, false).contains("a service of another namespace"));
+        assert!(told(&second, true).contains("also claimed by service default/first"), "{}", told(&second, true));
+        assert!(told(&second, false).contains("a service in another namespace"));
         assert_eq!(told(&other_port, true), "");
         assert!(told(&thief, true).contains("ClusterIP of another service"));
         let given = service(("default", "first"), "192.0.2.11", 80);
@@ -121,13 +124,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_address_that_stays_as_it_was_is_told() {
+    fn warns_about_ignored_pod_ip() {
         let pod = |address: &str| {
             let status = PodStatus { pod_ip: address.into(), ..PodStatus::default() };
             Object::from(Pod { status: Some(status), ..Pod::default() })
         };
         assert!(ignored_status(&pod("10.0.0.2"), &pod("10.0.0.1")).unwrap().contains("status.podIP"));
         assert_eq!(ignored_status(&pod("10.0.0.1"), &pod("10.0.0.1")), None);
-        assert_eq!(ignored_status(&pod(""), &pod("10.0.0.1")), None, "nothing was given");
+        assert_eq!(ignored_status(&pod(""), &pod("10.0.0.1")), None, "no address was requested");
     }
 }

@@ -1,4 +1,4 @@
-//! The `Cluster` service: members, nodes, what is programmed where, the recent past.
+//! The `Cluster` gRPC service: member and node status, data plane queries and recent events.
 
 use crate::api::authz::{self, Verb};
 use crate::api::guard::caller;
@@ -24,16 +24,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
-/// Time another member gets to say how it is.
+/// Timeout for fetching another member's drift events.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest wait for programming.
+/// Maximum duration of a `WaitProgrammed` call.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
-/// Between two looks at another server's board.
+/// How often `WaitProgrammed` polls node progress, which may be tracked on another server.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// Most events in one answer.
+/// Maximum number of events in one response.
 const MAX_EVENTS: usize = 1_000;
 
-/// The gRPC service.
+/// Implements the `Cluster` gRPC service.
 #[derive(Clone)]
 pub struct ClusterService {
     consensus: Consensus,
@@ -42,22 +42,24 @@ pub struct ClusterService {
 }
 
 impl ClusterService {
-    /// Makes the service.
+    /// Creates the service.
     #[must_use]
     pub fn new(consensus: Consensus, nodes: Arc<Nodes>, sessions: Arc<Sessions>) -> Self {
         Self { consensus, nodes, sessions }
     }
 
-    /// Why no server can ask a node.
+    /// Returns the error message for a node that is not connected to any server.
     fn absence(&self, node: &str) -> String {
         if self.consensus.local().state.has(&Key::new(Kind::Node, "", node)) {
-            format!("node {node:?} is connected to no server: its agent is down or cut off")
+            format!("node {node:?} is not connected to any server; check that its agent is running and can reach the \
+                 servers")
         } else {
-            format!("there is no node {node:?}")
+            format!("node {node:?} does not exist")
         }
     }
 
-    /// What all nodes that are asked answer, whichever member holds their streams.
+    /// Sends a data plane query to the requested nodes through whichever members they are connected to, and merges the
+    /// responses.
     async fn ask_nodes(&self, request: DataplaneRequest) -> Result<Response<DataplaneResponse>, Status> {
         let own = self.consensus.status().id;
         let others = self.consensus.members().into_iter().filter(|member| member.id != own);
@@ -76,7 +78,7 @@ impl ClusterService {
         let local = local_dataplane(&self.sessions, &request);
         let (mut nodes, answers) = tokio::join!(local, futures::future::join_all(asked));
         nodes.extend(answers.into_iter().flatten().flatten());
-        // After an address change, one member may still hold the node's dead stream. The one that answered counts.
+        // After a node changes address, a member may still hold its dead stream. Prefer the entry that has a response.
         nodes.sort_by(|a, b| (&a.node, a.answer.is_none()).cmp(&(&b.node, b.answer.is_none())));
         nodes.dedup_by(|later, first| later.node == first.node);
         if nodes.is_empty() && !request.node.is_empty() {
@@ -85,7 +87,7 @@ impl ClusterService {
         Ok(Response::new(DataplaneResponse { nodes }))
     }
 
-    /// Drift that was repaired lately, as every member that answers remembers it.
+    /// Collects recent drift repair events from every member that responds.
     async fn drift(&self) -> Vec<HistoryEvent> {
         let own = self.consensus.status().id;
         let others = self.consensus.members().into_iter().filter(|member| member.id != own);
@@ -104,7 +106,7 @@ impl ClusterService {
     }
 }
 
-/// What this member says of itself.
+/// Returns this member's status.
 #[must_use]
 pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
     let raft = consensus.status();
@@ -151,7 +153,7 @@ impl cluster_server::Cluster for ClusterService {
         for node in &mut board.nodes {
             node.host_conditions = snapshot.state.node(&node.name).map(stored_report).unwrap_or_default().conditions;
         }
-        // What several say is said once.
+        // Several members can raise the same alarm; report it once.
         let alarms = members.iter().flat_map(|member| &member.alarms).chain(&board.alarms).cloned();
         let alarms: BTreeSet<String> = alarms.collect();
         Ok(Response::new(StatusResponse {
@@ -197,14 +199,14 @@ impl cluster_server::Cluster for ClusterService {
     }
 
     async fn dataplane(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
-        // Who may look may not have nodes connect to anything.
+        // This RPC needs only read access, so it must not make nodes open connections.
         self.ask_nodes(DataplaneRequest { reach: None, ..request.into_inner() }).await
     }
 
     async fn reach(&self, request: Request<DataplaneRequest>) -> Result<Response<DataplaneResponse>, Status> {
         let DataplaneRequest { node, reach, .. } = request.into_inner();
-        let mut reach = reach.ok_or_else(|| Status::invalid_argument("nothing is asked for: reach is missing"))?;
-        // Without a quorum this server's own word is the best there is.
+        let mut reach = reach.ok_or_else(|| Status::invalid_argument("the reach field is required"))?;
+        // Without a quorum, fall back to the local state.
         let snapshot = self.consensus.read().await.unwrap_or_else(|_| self.consensus.local());
         reach.headless = headless(&snapshot.state, &reach.services);
         self.ask_nodes(DataplaneRequest { node, reach: Some(reach), ..DataplaneRequest::default() }).await
@@ -221,7 +223,8 @@ impl cluster_server::Cluster for ClusterService {
     }
 }
 
-/// What the names of the headless services among these lead to: nodes know nothing of services that they don't program.
+/// Returns the endpoint addresses of the headless Services among `services`. Nodes do not program headless Services, so
+/// they do not have this information.
 fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
     let of = |path: &String| {
         let (namespace, name) = path.split_once('/')?;
@@ -231,7 +234,7 @@ fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
         let record = record.as_ref().and_then(|object| object.as_endpoints());
         let endpoints = record.map(|record| record.endpoints.as_slice()).unwrap_or_default();
         let (ready, others): (Vec<_>, Vec<_>) = endpoints.iter().partition(|endpoint| endpoint.ready);
-        let addresses = |of: Vec<&Endpoint>| of.into_iter().map(|endpoint| endpoint.address.clone()).collect();
+        let addresses = |group: Vec<&Endpoint>| group.into_iter().map(|endpoint| endpoint.address.clone()).collect();
         is_headless.then(|| HeadlessService {
             service: path.clone(),
             ready: addresses(ready),
@@ -241,7 +244,7 @@ fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
     services.iter().filter_map(of).collect()
 }
 
-/// What the kernels of the nodes connected to this server hold.
+/// Queries the data planes of the nodes that are connected to this server.
 pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
     let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
     let asked = wanted.map(|node| async move {
@@ -259,7 +262,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
     futures::future::join_all(asked).await
 }
 
-/// The event window as people read it, with repaired drift in its place: newest last.
+/// Builds a response from the object changes after `since` and the `drift` events, oldest first.
 fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), request: &HistoryRequest) -> HistoryResponse {
     let limit = match request.limit {
         0 => MAX_EVENTS,
@@ -267,7 +270,7 @@ fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), reques
     };
     let key = request.key.as_ref().map(Key::from_wire);
     let wanted = |of: &Key| {
-        // What happens to objects without a namespace is told in "default", as Kubernetes does.
+        // Events for cluster-scoped objects appear in the "default" namespace, as in Kubernetes.
         let here = of.namespace == request.namespace || (of.namespace.is_empty() && request.namespace == "default");
         (request.namespace.is_empty() || here) && key.as_ref().is_none_or(|key| of == key)
     };
@@ -278,7 +281,7 @@ fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), reques
         let told = changes.filter_map(|change| happened::told(&change));
         events.extend(told.filter(|one| one.key.as_ref().is_some_and(|key| wanted(&Key::from_wire(key)))));
     }
-    events.sort_by(|one, other| (one.revision, &one.time).cmp(&(other.revision, &other.time)));
+    events.sort_by(|a, b| (a.revision, &a.time).cmp(&(b.revision, &b.time)));
     let surplus = events.len().saturating_sub(limit);
     events.drain(..surplus);
     HistoryResponse { events, revision: snapshot.state.revision() }

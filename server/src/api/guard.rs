@@ -1,5 +1,7 @@
-//! The door of the clients' port: who calls is taken from the connection, else from the call's token, and what it may not
-//! call never reaches a service, nor does more than its share at once. The services find the caller in the request.
+//! Tower middleware that authenticates, authorizes and limits every call on the client port.
+//!
+//! The caller's identity comes from its client certificate, or else from its bearer token. Calls that are not
+//! authorized or exceed the caller's in-flight limit never reach a service. Services get the identity from [`caller`].
 
 use crate::api::bearer::{self, Bearers, Until};
 use crate::api::busy::{Begun, Busy, Held};
@@ -21,14 +23,14 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
-/// Calls that last as long as their clients want: they take no place but while they begin.
+/// Streaming RPCs that last as long as the client wants. They hold an in-flight permit only until the response starts.
 const LONG: [&str; 4] = [
     "fairlead.v1.Objects/Watch",
     "fairlead.v1.NodeSync/Sync",
     "grpc.health.v1.Health/Watch",
     "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
-/// Calls with large answers that may be refused when they are there: nothing was done.
+/// RPCs with large responses and no side effects, which can still be rejected after the response is built.
 const READS: [&str; 7] = [
     "fairlead.v1.Objects/Get",
     "fairlead.v1.Objects/List",
@@ -38,12 +40,12 @@ const READS: [&str; 7] = [
     "fairlead.v1.Cluster/History",
     "fairlead.v1.Maintenance/Diagnose",
 ];
-/// Its answer comes in parts, of which few wait for the client.
+/// The snapshot RPC. Its response is streamed through a small buffer, so it does not count towards the byte limits.
 const PARTS: &str = "fairlead.v1.Maintenance/SaveSnapshot";
-/// How long whoever asks too much should wait, milliseconds.
+/// How long a caller at its limit should wait before retrying, in milliseconds.
 const RETRY_MS: &str = "100";
 
-/// Puts a [`Guarded`] around services.
+/// A [`Layer`] that wraps services in [`Guarded`].
 #[derive(Clone)]
 pub struct Guard {
     consensus: Consensus,
@@ -53,7 +55,8 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// A door of a member, whose state says who may do what; who may not is noted.
+    /// Creates a layer that authorizes calls against this member's state. Denied calls from authenticated callers are
+    /// recorded in `audit`.
     #[must_use]
     pub fn new(consensus: Consensus, audit: Option<Arc<Audit>>) -> Self {
         let busy: Arc<Busy> = Arc::default();
@@ -62,7 +65,7 @@ impl Guard {
     }
 }
 
-/// Services behind the door.
+/// A service wrapped by [`Guard`].
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
@@ -98,7 +101,7 @@ where
         if bearer::offered(&caller.identity, request.headers()).is_none() {
             return self.admit(request, &caller.identity);
         }
-        // The service that was ready goes along; the next call has another one.
+        // Move the service that was polled ready into the future, and leave a clone for the next call.
         let next = self.inner.clone();
         let mut ready = Self { inner: std::mem::replace(&mut self.inner, next), guard: self.guard.clone() };
         Box::pin(async move {
@@ -124,16 +127,16 @@ where
     S::Future: Send + 'static,
     S::Error: Send + 'static,
 {
-    /// Lets a call in, if who calls may call that.
+    /// Forwards the call to the inner service if `identity` is authorized and within its limits.
     fn admit(&mut self, request: http::Request<Body>, identity: &Identity) -> Answer<S::Error> {
         let rpc = authz::name(request.uri().path());
         let place = match authz::call(&self.guard.consensus.local().state, identity, request.uri().path()) {
             Ok(()) => self.guard.busy.place(identity, READS.contains(&rpc)).ok_or_else(|| too_many(identity)),
             Err(refused) => {
                 if *identity == Identity::Anonymous {
-                    tracing::debug!(rpc = request.uri().path(), "refused: no certificate");
+                    tracing::debug!(rpc = request.uri().path(), "rejected an unauthenticated call");
                 } else {
-                    tracing::info!(%identity, rpc = request.uri().path(), "refused: {}", refused.message());
+                    tracing::info!(%identity, rpc = request.uri().path(), "denied a call: {}", refused.message());
                     if let Some(audit) = &self.guard.audit {
                         let (_, method) = rpc.rsplit_once('/').unwrap_or_default();
                         audit.write_outcome((identity, method), "", Err(&refused));
@@ -172,9 +175,10 @@ fn turned_away(refused: &Status) -> http::Response<Body> {
     refused.clone().into_http()
 }
 
-/// Counts a call. What fails later, in a stream, is not known here.
+/// Records the count and latency of a call. Errors that occur later in a response stream are not included.
 fn count(rpc: &'static str, answer: &http::Response<Body>, took: Duration) {
-    /// Of calls that were answered, by RPC: to find a metric by its labels costs more than to move it.
+    /// Cached metric handles for successful calls, by RPC. Looking up a metric by its labels costs more than updating
+    /// it.
     static ANSWERED: Mutex<BTreeMap<&str, (Counter, Histogram)>> = Mutex::new(BTreeMap::new());
     let of = |code: &str| {
         let calls = metrics::counter!("fairlead_api_requests_total", "rpc" => rpc, "code" => code.to_owned());
@@ -188,16 +192,16 @@ fn count(rpc: &'static str, answer: &http::Response<Body>, took: Duration) {
     times.record(took.as_secs_f64());
 }
 
-/// Who asks has as many requests under way as it gets.
+/// Returns the error for a caller that has reached its in-flight limit.
 pub(super) fn too_many(identity: &Identity) -> Status {
-    let message = format!("{identity} has too many requests under way: wait for some of them");
+    let message = format!("{identity} has too many requests in flight; wait for some to complete and retry");
     let problem = Problem { reason: "TooManyRequests".into(), message, ..Problem::default() };
     let mut refused = status::status(Code::ResourceExhausted, problem);
     refused.metadata_mut().insert("grpc-retry-pushback-ms", MetadataValue::from_static(RETRY_MS));
     refused
 }
 
-/// Who calls; nobody, if the request came past the door.
+/// Returns the caller's identity, or [`Identity::Anonymous`] if the request has none attached.
 #[must_use]
 pub fn caller<T>(request: &tonic::Request<T>) -> Identity {
     request.extensions().get::<Caller>().map_or(Identity::Anonymous, |caller| caller.identity.clone())
@@ -208,14 +212,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_too_much_hears_when_to_ask_again() {
+    fn too_many_requests_status_has_retry_delay() {
         let refused = too_many(&Identity::user("u", Vec::new()));
         assert_eq!(refused.metadata().get("grpc-retry-pushback-ms").unwrap(), RETRY_MS);
         assert_eq!(refused.code(), Code::ResourceExhausted);
     }
 
     #[test]
-    fn calls_of_their_own_kind_are_known_ones() {
+    fn specially_handled_rpcs_exist() {
         assert!(LONG.iter().chain(&READS).chain([&PARTS]).all(|rpc| authz::name(rpc) == *rpc));
     }
 }

@@ -1,7 +1,7 @@
-//! Lists: selection and paging. Pure over a snapshot.
+//! List selection and pagination over a [`Snapshot`]. Performs no IO.
 //!
-//! Every page of one list shows the same revision: a later page undoes, from the event window, what changed since the
-//! first one. When the window no longer reaches back, the list says so (Expired) instead of mixing revisions.
+//! All pages of a list show the same revision: a later page uses the history to undo the changes made since the first
+//! page. If the history no longer reaches back that far, the list fails with `Expired` rather than mixing revisions.
 
 use crate::machine::{Held, Snapshot, State};
 use crate::watch::happened;
@@ -10,54 +10,54 @@ use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ListRequest, ListResponse};
 use std::collections::BTreeMap;
 
-/// Largest label or field selector, bytes.
+/// Maximum length of a label or field selector, in bytes.
 const MAX_SELECTOR: usize = 16 * 1024;
 
-/// What a list or a watch selects.
+/// The objects that a list or watch selects.
 #[derive(Clone)]
 pub struct Selection {
-    /// Kind.
+    /// The kind of object.
     pub kind: Kind,
-    /// Empty = all namespaces.
+    /// The namespace, or empty for all namespaces.
     pub namespace: String,
-    /// Empty = all names.
+    /// The object name, or empty for all names.
     pub name: String,
-    /// Labels.
+    /// The label selector.
     pub labels: LabelSelector,
-    /// Fields.
+    /// The field selector.
     pub fields: FieldSelector,
-    /// Of records, only those that are more than what slices give.
+    /// Whether to exclude Endpoints objects that exist only because of EndpointSlices.
     pub beyond_slices: bool,
-    /// Only what was written after this revision ([`crate::api::past::since`]).
+    /// Selects only objects written after this revision, which hides earlier namespaces of the same name.
     pub since: u64,
 }
 
-/// Why a list can't be made.
+/// Why a list request failed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Unlisted {
-    /// The request makes no sense.
+    /// The request is malformed.
     BadRequest(String),
-    /// The continue token's revision left the window.
+    /// The requested revision is no longer in the history.
     Compacted {
-        /// Revision of the token.
+        /// The requested revision.
         asked: u64,
-        /// Oldest revision that can still be shown.
+        /// The oldest revision that can still be listed.
         oldest: u64,
     },
-    /// The snapshot is older than the revision.
+    /// The requested revision is newer than the snapshot.
     Future {
-        /// Revision of the token, or the one that was asked for.
+        /// The revision from the continue token or the request.
         asked: u64,
-        /// Revision of the snapshot.
+        /// The snapshot's revision.
         current: u64,
     },
 }
 
 impl Selection {
-    /// Parses selectors.
+    /// Creates a selection from a label selector and a field selector.
     ///
     /// # Errors
-    /// The selector's problem, as Kubernetes words it.
+    /// Fails if `kind` is unspecified or a selector is invalid. Selector errors use the Kubernetes wording.
     pub fn parse(kind: Kind, namespace: &str, selectors: (&str, &str)) -> Result<Self, Unlisted> {
         if kind == Kind::Unspecified {
             return Err(Unlisted::BadRequest("a kind is required".into()));
@@ -70,7 +70,7 @@ impl Selection {
         Ok(Self { kind, namespace, name: String::new(), labels, fields, beyond_slices: false, since: 0 })
     }
 
-    /// True if the object is selected.
+    /// Returns whether `object` is selected.
     #[must_use]
     pub fn matches(&self, object: &ObjectRef) -> bool {
         let metadata = object.metadata();
@@ -83,7 +83,8 @@ impl Selection {
             && !(self.beyond_slices && object.as_endpoints().is_some_and(|record| record.from_slices))
     }
 
-    /// What of a state may be selected, after a key, in the order of the keys. The rest needs no decoding.
+    /// Returns the objects after key `after` that might match, in key order. Objects that cannot match are skipped
+    /// without being decoded.
     pub fn candidates<'a>(
         &'a self,
         state: &'a State,
@@ -95,52 +96,52 @@ impl Selection {
         named.filter(move |(_, held)| held.may_have(&texts))
     }
 
-    /// Every object of its kind and namespace.
+    /// Returns whether this selects every object of its kind and namespace.
     fn is_whole(&self) -> bool {
         let unselective = self.labels == LabelSelector::default() && self.fields == FieldSelector::default();
         unselective && self.name.is_empty() && !self.beyond_slices
     }
 }
 
-/// Selectors are of bounded length.
+/// Checks the lengths of a label selector and a field selector.
 ///
 /// # Errors
-/// One is too long.
+/// Fails if either is too long.
 pub fn bounded((labels, fields): (&str, &str)) -> Result<(), Unlisted> {
     if labels.len() > MAX_SELECTOR || fields.len() > MAX_SELECTOR {
-        return Err(Unlisted::BadRequest(format!("a selector may not be more than {MAX_SELECTOR} bytes")));
+        return Err(Unlisted::BadRequest(format!("a selector must be at most {MAX_SELECTOR} bytes")));
     }
     Ok(())
 }
 
-/// Which part of a list, as of when.
+/// Which page of a list to return, and at which revision.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
-    /// Most objects; 0 = all.
+    /// Maximum number of objects, or 0 for no limit.
     pub limit: u32,
-    /// From the page before; empty = the first one.
+    /// The continue token from the previous page, or empty for the first page.
     pub token: String,
-    /// The list as it was at this revision; `None` = now. A token has its own.
+    /// The revision to list at, or `None` for the latest. A revision in the continue token takes precedence.
     pub at: Option<u64>,
 }
 
-/// A page of a list.
+/// One page of a list.
 #[derive(Debug)]
 pub struct Listed {
-    /// The objects, in the order of their namespaces and names.
+    /// The objects, ordered by namespace and name.
     pub items: Vec<ObjectRef>,
-    /// The revision that is shown.
+    /// The revision that the page shows.
     pub revision: u64,
-    /// For the next page; empty: there is none.
+    /// The continue token for the next page, or empty on the last page.
     pub token: String,
-    /// Objects of the pages after this one.
+    /// The number of objects on later pages.
     pub remaining: u64,
 }
 
-/// One page, as messages.
+/// Returns one page as a gRPC response.
 ///
 /// # Errors
-/// [`Unlisted`].
+/// See [`ListError`].
 pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, Unlisted> {
     let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
     let selection = Selection { since, ..Selection::parse(request.kind(), &request.namespace, selectors)? };
@@ -150,17 +151,17 @@ pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<Li
     Ok(ListResponse { items, revision: listed.revision, continue_token: listed.token, remaining: listed.remaining })
 }
 
-/// One page of what selections of different kinds show, as one list.
+/// Returns one page of the merged results of `selections`, which can be of different kinds.
 ///
 /// # Errors
-/// [`Unlisted`].
+/// See [`ListError`].
 pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Result<Listed, Unlisted> {
     let token = if page.token.is_empty() { None } else { Some(Token::parse(&page.token)?) };
     if token.as_ref().is_some_and(|token| !selections.iter().any(|selection| token.is_of(selection))) {
         return Err(Token::invalid());
     }
     let newest = snapshot.state.revision();
-    // A token without a revision goes on with what is there now.
+    // A token with revision 0 continues from the current state.
     let revision = token.as_ref().map(|token| token.revision).filter(|revision| *revision > 0).or(page.at);
     let revision = revision.unwrap_or(newest);
     if revision > newest {
@@ -174,7 +175,7 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Resul
     let mut taken = Taken { items: Vec::new(), remaining: 0, limit: page.limit as usize };
     let events = selections.iter().any(|selection| selection.kind == Kind::Event);
     if let ([selection], false) = (selections, events) {
-        // The common case: nothing to merge, so nothing to collect.
+        // Common case: a single kind needs no merging, so the candidates need not be collected.
         one_kind(snapshot, (selection, token.as_ref().map(|token| &token.after)), (undone, &mut taken));
     } else {
         let mut others: BTreeMap<Place, ObjectRef> =
@@ -182,7 +183,7 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Resul
         if events {
             others.extend(happened::events(snapshot, revision).map(|event| (place(&event.key()), event)));
         }
-        let are = selections.iter().flat_map(|one| one.candidates(&snapshot.state, None));
+        let are = selections.iter().flat_map(|selection| selection.candidates(&snapshot.state, None));
         let are = are.filter(|(key, _)| !undone.contains_key(key)).map(|(key, held)| (place(key), held));
         let mut candidates: BTreeMap<Place, Held<'_>> = are.collect();
         candidates.extend(others.iter().map(|(place, object)| (place.clone(), Held::Whole(object))));
@@ -202,38 +203,39 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Resul
     Ok(Listed { items, revision, token, remaining })
 }
 
-/// Where an object stands in a list: namespace, name, kind.
+/// An object's sort key in a list: namespace, name, kind.
 type Place = (String, String, Kind);
 
 fn place(key: &Key) -> Place {
     (key.namespace.clone(), key.name.clone(), key.kind)
 }
 
-/// The revision of the list that a token goes on with, which another server may have reached first; 0 = whatever is there.
+/// Returns the revision in a continue token, or 0 if the token is empty or accepts any revision. Another server may
+/// have issued the token at a revision that this one has not reached.
 ///
 /// # Errors
-/// It is no token.
+/// Fails if the token is malformed.
 pub fn begun_at(token: &str) -> Result<u64, Unlisted> {
     if token.is_empty() { Ok(0) } else { Token::parse(token).map(|token| token.revision) }
 }
 
-/// A token that goes on where another one would have, with the objects that are there then: the whole is then of no one
-/// revision. `None`: it is no token.
+/// Returns a token that continues from the same position but at the current revision, so the list as a whole is not
+/// consistent. Returns `None` if `token` is malformed.
 #[must_use]
 pub fn inconsistent(token: &str) -> Option<String> {
     Token::parse(token).ok().map(|token| Token { revision: 0, ..token }.render())
 }
 
-/// A page in the making.
+/// Collects the objects of one page.
 struct Taken {
     items: Vec<ObjectRef>,
     remaining: u64,
-    /// 0 = none.
+    /// Maximum number of objects, or 0 for no limit.
     limit: usize,
 }
 
 impl Taken {
-    /// Takes the next selected object, or counts it.
+    /// Adds the next selected object, or only counts it if the page is full.
     fn take(&mut self, object: impl FnOnce() -> ObjectRef) {
         if self.limit == 0 || self.items.len() < self.limit {
             self.items.push(object());
@@ -243,7 +245,8 @@ impl Taken {
     }
 }
 
-/// What one selection shows after a key, with some objects as they were. Only what may be selected is decoded.
+/// Fills a page from a single selection, starting after key `after`. Objects in `overrides` replace their current
+/// versions. Only objects that might match are decoded.
 fn one_kind(
     snapshot: &Snapshot,
     (selection, after): (&Selection, Option<&Key>),
@@ -253,7 +256,7 @@ fn one_kind(
     let were = undone.iter().filter(|(key, _)| is_past(key)).filter_map(|(key, old)| Some((key, old.as_ref()?)));
     let mut were = were.filter(|(_, old)| selection.matches(old)).peekable();
     for (key, held) in selection.candidates(&snapshot.state, after).filter(|(key, _)| !undone.contains_key(key)) {
-        while let Some((_, old)) = were.next_if(|(were, _)| *were < key) {
+        while let Some((_, old)) = were.next_if(|(old_key, _)| *old_key < key) {
             taken.take(|| old.clone());
         }
         if selection.is_whole() {
@@ -268,7 +271,7 @@ fn one_kind(
     were.for_each(|(_, old)| taken.take(|| old.clone()));
 }
 
-/// What the keys changed since a revision looked like then.
+/// Returns the value at `revision` of every object that has changed since. `None` means that it did not exist.
 fn undo(snapshot: &Snapshot, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Unlisted> {
     let mut undone = BTreeMap::new();
     if revision >= snapshot.state.revision() {
@@ -284,7 +287,7 @@ fn undo(snapshot: &Snapshot, revision: u64) -> Result<BTreeMap<Key, Option<Objec
     Ok(undone)
 }
 
-/// Where the next page starts: "revision:kind:namespace/name", opaque to clients.
+/// The position of the next page, encoded as `revision:kind:namespace/name`. Opaque to clients.
 struct Token {
     revision: u64,
     after: Key,
@@ -296,10 +299,10 @@ impl Token {
     }
 
     fn invalid() -> Unlisted {
-        Unlisted::BadRequest("continue key is not valid: start the list again without it".into())
+        Unlisted::BadRequest("continue key is not valid: restart the list without it".into())
     }
 
-    /// True if a list of this selection may have given it.
+    /// Returns whether a list of `selection` could have issued this token.
     fn is_of(&self, selection: &Selection) -> bool {
         self.after.kind == selection.kind
             && (selection.namespace.is_empty() || self.after.namespace == selection.namespace)
@@ -322,7 +325,7 @@ mod tests {
     use crate::machine::tests::{World, put_with, service};
 
     #[test]
-    fn a_token_goes_on_with_its_own_list_and_never_with_a_revision_that_is_to_come() {
+    fn continue_token_rejects_other_lists_and_future_revisions() {
         let mut world = World::new();
         for name in ["a", "b"] {
             world.run(put_with(service(name).into(), None));

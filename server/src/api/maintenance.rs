@@ -1,4 +1,4 @@
-//! The `Maintenance` service: backups, streamed from one consistent view; and how this server is doing.
+//! The `Maintenance` gRPC service: streams consistent snapshots for backups, and reports server diagnostics.
 
 use crate::api::guard::caller;
 use crate::api::status;
@@ -18,29 +18,29 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-/// Bytes of one part.
+/// Size of the snapshot write buffer, and so of a typical chunk, in bytes.
 const PART: usize = 256 * 1024;
-/// Snapshots that are saved at once: each has a thread until its caller has taken it.
+/// Maximum number of concurrent snapshot saves. Each occupies a thread until the client has read it.
 pub const SNAPSHOTS: usize = 4;
-/// A part must be taken within this.
+/// Time the client has to make space for the next chunk before the save is aborted.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
-/// Parts that wait for the caller.
+/// Number of chunks buffered for the client.
 const WAITING: usize = 4;
 
 type Part = Result<SnapshotPart, Status>;
 
-/// The gRPC service.
+/// Implements the `Maintenance` gRPC service.
 #[derive(Clone)]
 pub struct MaintenanceService {
-    /// This member's consensus.
+    /// This member's Raft handle.
     pub consensus: Consensus,
-    /// Who took a backup: it holds the authorities' keys.
+    /// The audit log, if enabled. Saves are audited because a snapshot contains the CA keys.
     pub audit: Option<Arc<Audit>>,
-    /// This server's settings, without anything secret, a JSON object.
+    /// This server's settings as a JSON object, without secrets.
     pub settings: Arc<str>,
-    /// Renders its metrics.
+    /// Renders this server's metrics.
     pub render: RenderMetrics,
-    /// [`SNAPSHOTS`] may be saved at once.
+    /// Limits concurrent snapshot saves to [`MAX_CONCURRENT_SNAPSHOTS`].
     pub turns: Arc<Semaphore>,
 }
 
@@ -54,7 +54,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let who = caller(&request);
         let turn = self.turns.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!("{SNAPSHOTS} snapshots are being saved already: try again later"))
+            Status::resource_exhausted(format!("{SNAPSHOTS} snapshots are already being saved; retry when one has finished"))
         })?;
         if !request.into_inner().stale {
             self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
@@ -73,7 +73,7 @@ impl maintenance_server::Maintenance for MaintenanceService {
                 Ok(()) => Ok(SnapshotPart { revision, last: true, ..SnapshotPart::default() }),
                 Err(error) => Err(Status::internal(error.to_string())),
             };
-            // A caller that is gone needs no last word.
+            // Ignore the error: the client has disconnected or stopped reading.
             let _ = runtime.block_on(to.send_timeout(last, TAKEN_WITHIN));
             drop(turn);
         });
@@ -95,7 +95,8 @@ impl maintenance_server::Maintenance for MaintenanceService {
     }
 }
 
-/// Sends what is written; a caller that doesn't take it holds it up, for a while, and nothing else.
+/// Sends written bytes as snapshot chunks. A slow client blocks only this writer, for at most [`SEND_TIMEOUT`] per
+/// chunk.
 struct Parts(mpsc::Sender<Part>, Handle);
 
 impl Write for Parts {

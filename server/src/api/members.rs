@@ -1,4 +1,4 @@
-//! The `Members` service: who belongs to the cluster. What is sound is decided in `raft/membership`.
+//! The `Members` gRPC service: cluster membership changes. [`Consensus`] decides whether a change is safe.
 
 use crate::api::guard::caller;
 use crate::api::status;
@@ -14,16 +14,17 @@ use fairlead_proto::v1::{
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
-/// The gRPC service.
+/// Implements the `Members` gRPC service.
 #[derive(Clone)]
 pub struct MembersService {
-    /// This member's consensus.
+    /// This member's Raft handle.
     pub consensus: Consensus,
-    /// Who changed what.
+    /// The audit log, if enabled.
     pub audit: Option<Arc<Audit>>,
 }
 
 impl MembersService {
+    /// Applies a membership change and records the result in the audit log.
     async fn made(&self, who: (&Identity, &str), (name, change): (&str, Change)) -> Result<ManageResponse, Status> {
         let undone = matches!(&change, Change::Drain(drain) if drain.undo);
         let about = format!("member {name:?}{}", if undone { ", undone" } else { "" });
@@ -48,11 +49,11 @@ impl members_server::Members for MembersService {
         if let Identity::Member(name) = &who
             && *name != join.name
         {
-            return Err(Status::permission_denied(format!("{who} may not join as {:?}", join.name)));
+            return Err(Status::permission_denied(format!("{who} is not allowed to join as {:?}", join.name)));
         }
         let name = join.name.clone();
         let made = self.made((&who, "Join"), (&name, Change::Join(join))).await?;
-        made.joined.map(Response::new).ok_or_else(|| Status::internal("the leader answered without an id"))
+        made.joined.map(Response::new).ok_or_else(|| Status::internal("the leader's join response has no member ID"))
     }
 
     async fn promote(&self, request: Request<PromoteRequest>) -> Result<Response<MemberChanged>, Status> {

@@ -1,5 +1,7 @@
-//! The gRPC face: `objects` (reading, writing, watching), `cluster` (status, programmed, data planes), `admit` (pure
-//! admission), `served` (how clients get the objects) and `status` (the one table of errors).
+//! The gRPC API on the client port.
+//!
+//! Every call passes through [`guard`], which authenticates, authorizes and limits it. [`objects`] reads, writes and
+//! watches objects, [`cluster`] reports cluster and data plane status, and [`status`] maps errors to gRPC statuses.
 
 pub mod access;
 pub mod admit;

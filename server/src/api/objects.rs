@@ -1,4 +1,4 @@
-//! The `Objects` service: admission, proposal, reads and watches.
+//! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
 use crate::api::admit::{self, Admitted, Allowed, Draw};
 use crate::api::answer::ObjectAnswer;
@@ -41,21 +41,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
-/// Attempts of a merge against a live object that others keep changing.
+/// Maximum number of merge attempts when concurrent writers keep changing the object.
 const MERGE_ATTEMPTS: u32 = 16;
-/// How long a watch from a revision that this server has not reached waits for it (as Kubernetes does).
+/// How long a request waits for a revision that this server has not reached yet, as in Kubernetes.
 const FUTURE_REVISION: Duration = Duration::from_secs(3);
 
-/// Who asks for a write, and how.
+/// The caller and the options of a write.
 type Asked<'a> = (&'a Identity, &'a WriteOptions);
 
-/// The gRPC service.
+/// Implements the `Objects` gRPC service.
 #[derive(Clone)]
 pub struct ObjectsService {
     pub(super) consensus: Consensus,
     pub(super) writer: Writer,
     pub(super) cancel: CancellationToken,
-    /// Ranges that `spec.externalIPs` may be of.
+    /// The ranges allowed for `spec.externalIPs`.
     external_ips: Arc<[IpNet]>,
     pub(super) audit: Option<Arc<Audit>>,
     pub(super) space: Space,
@@ -64,7 +64,7 @@ pub struct ObjectsService {
 }
 
 impl ObjectsService {
-    /// Makes the service; `cancel` ends its watches.
+    /// Creates the service. Cancelling `cancel` ends its watches.
     #[must_use]
     pub fn new(consensus: Consensus, writer: Writer, cancel: CancellationToken) -> Self {
         Self {
@@ -79,35 +79,36 @@ impl ObjectsService {
         }
     }
 
-    /// With ranges that `spec.externalIPs` may be of.
+    /// Sets the ranges allowed for `spec.externalIPs`.
     #[must_use]
     pub fn allowing_external_ips(mut self, ranges: Vec<IpNet>) -> Self {
         self.external_ips = ranges.into();
         self
     }
 
-    /// With a word on whether there is room for more.
+    /// Sets the quota and disk space check for writes.
     #[must_use]
     pub fn within(mut self, space: Space) -> Self {
         self.space = space;
         self
     }
 
-    /// With a gate that writes of Services wait for.
+    /// Sets the gate that delays Service writes while the server starts.
     #[must_use]
     pub fn behind(mut self, gate: StartupGate) -> Self {
         self.gate = gate;
         self
     }
 
-    /// With a log of who changed what.
+    /// Sets the audit log.
     #[must_use]
     pub fn audited(mut self, audit: Option<Arc<Audit>>) -> Self {
         self.audit = audit;
         self
     }
 
-    /// Does what somebody asks for with an object, if it may, and notes it before it is answered.
+    /// Runs the write `operation` if `identity` may write `key`, and records the result in the audit log before
+    /// returning it.
     pub(super) async fn permitted(
         &self,
         who: &Identity,
@@ -126,15 +127,16 @@ impl ObjectsService {
         done
     }
 
-    /// Whether somebody may do something with an object, as far as this server knows.
+    /// Checks whether `identity` may perform a verb on an object, according to this server's local state.
     ///
     /// # Errors
-    /// UNAUTHENTICATED or PERMISSION_DENIED.
+    /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`.
     pub fn may(&self, who: &Identity, what: (Verb, &Key)) -> Result<(), Status> {
         authz::may_with(&self.consensus.local().state, who, what)
     }
 
-    /// A list for somebody, with the turn that it was made in.
+    /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
+    /// response.
     pub(super) async fn listed(&self, who: &Identity, request: ListRequest) -> Result<(ListResponse, Turn), Status> {
         self.may(who, (Verb::Read, &Key::new(request.kind(), place(request.kind(), &request.namespace), "")))?;
         let consistency = if mutant::is_on(Mutant::StaleList) { Consistency::Local } else { request.consistency() };
@@ -142,7 +144,8 @@ impl ObjectsService {
             0 => self.read_as(consistency, request.min_revision).await?,
             begun => self.reached(begun).await?,
         };
-        // Objects are copied by the thousands: not on the threads that Raft and everybody else run on, and few at once.
+        // A list can copy thousands of objects, so limit the concurrency and stay off the runtime threads that serve
+        // Raft and other requests.
         let turn = self.turn(who).await?;
         let since = past::since(&snapshot, who, &request.namespace);
         let listed = aside(move || list::list(&snapshot, &request, since)).await;
@@ -153,7 +156,7 @@ impl ObjectsService {
         Ok((listed, turn))
     }
 
-    /// Addresses that somebody may give to services.
+    /// Returns the external addresses that `identity` may assign to Services.
     fn allowed(&self, who: &Identity) -> Allowed<'_> {
         let balancers = authz::may(&self.consensus.local().state, who, (Verb::Write, "")).is_ok();
         Allowed { ranges: &self.external_ips, balancers }
@@ -164,7 +167,7 @@ impl ObjectsService {
             self.gate.pass().await;
         }
         let outcome = if options.dry_run {
-            // The same function on a copy that nobody keeps.
+            // Run the real state machine on a throwaway copy of the state.
             let mut copy = self.read().await?.state.clone();
             apply(&mut copy, stamp(command, None)).answer()
         } else if let (true, Some(why)) = (takes_room(&command), self.space.refuses()) {
@@ -172,7 +175,7 @@ impl ObjectsService {
         } else {
             let request_id = options.request_id.clone();
             if request_id.as_ref().is_some_and(|id| id.client.is_empty() || id.client.len() > 64 || id.sequence == 0) {
-                return Err(status::bad_request("a request id needs a client of 1 to 64 bytes and a sequence from 1"));
+                return Err(status::bad_request("a request ID must have a client name of 1 to 64 bytes and a sequence number of at least 1"));
             }
             let done = self.writer.propose_for(who, request_id, command).await;
             done.map_err(|error| status::not_decided(&error))?
@@ -205,7 +208,7 @@ impl ObjectsService {
         }
     }
 
-    /// A mutant's: half of a list is what the objects are a little later.
+    /// Injects the bug for [`Mutant::TornList`]: replaces every second item with its value from a later revision.
     async fn tear(&self, listed: &mut ListResponse) -> Result<(), Status> {
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         let later = self.read().await?;
@@ -217,6 +220,8 @@ impl ObjectsService {
         Ok(())
     }
 
+    /// Returns the current object at `key`, or `NOT_FOUND` if it is missing or was last written at or before revision
+    /// `since`.
     pub(super) fn live(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
         let live = past::now(snapshot, key).filter(|object| object.metadata().revision > since);
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
@@ -227,18 +232,18 @@ impl ObjectsService {
         self.write(asked, command::Kind::Put(put)).await
     }
 
-    /// A place among those who make lists: objects are rendered by the thousands, and few at once.
+    /// Waits for a permit to build a list. Lists can render thousands of objects, so only a few run concurrently.
     ///
     /// # Errors
-    /// The server stops.
+    /// Returns `UNAVAILABLE` if the limiter is closed.
     pub async fn turn(&self, who: &Identity) -> Result<Turn, Status> {
-        self.turns.take(who).await.map_err(|_| Status::unavailable("stopping"))
+        self.turns.take(who).await.map_err(|_| Status::unavailable("the server is shutting down"))
     }
 
-    /// A snapshot of at least this revision; waited for, for a while, if this server has not reached it.
+    /// Returns a snapshot at or after `revision`, waiting briefly if this server has not reached it.
     ///
     /// # Errors
-    /// It has not come.
+    /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time.
     pub async fn reached(&self, revision: u64) -> Result<Arc<Snapshot>, Status> {
         let known = self.consensus.local();
         if known.state.revision() >= revision {
@@ -250,10 +255,10 @@ impl ObjectsService {
         }
     }
 
-    /// Creates an object for somebody.
+    /// Creates an object on behalf of `identity`.
     ///
     /// # Errors
-    /// It may not, or the object is refused; see `status`.
+    /// Fails if the caller is not authorized or the write is rejected. See [`status`] for the codes.
     pub async fn create_admitted(
         &self,
         who: &Identity,
@@ -267,10 +272,10 @@ impl ObjectsService {
         self.permitted(who, ("Create", &admitted.object.key()), work).await
     }
 
-    /// Replaces an object for somebody.
+    /// Replaces an object on behalf of `identity`.
     ///
     /// # Errors
-    /// It may not, or the object is refused; see `status`.
+    /// Fails if the caller is not authorized or the write is rejected. See [`status`] for the codes.
     pub async fn update_admitted(
         &self,
         who: &Identity,
@@ -289,10 +294,10 @@ impl ObjectsService {
         self.permitted(who, ("Update", &admitted.object.key()), work).await
     }
 
-    /// Deletes an object for somebody.
+    /// Deletes an object on behalf of `identity`.
     ///
     /// # Errors
-    /// It may not, or a precondition doesn't hold; see `status`.
+    /// Fails if the caller is not authorized or a precondition is not met. See [`status`] for the codes.
     pub async fn delete_for(&self, who: &Identity, request: DeleteRequest) -> Result<ObjectAnswer, Status> {
         let options = request.options.unwrap_or_default();
         let key = known_key(request.key.as_ref())?;
@@ -315,8 +320,11 @@ impl ObjectsService {
         self.permitted(who, ("Delete", &key), work).await
     }
 
-    /// Updates the object as this member knows it, which costs no round of reading: the revision proves at the write that
-    /// it is the newest. `None`: it may not be, or is refused as it is; nothing is decided.
+    /// Tries the update against this member's local copy of the object, which saves a linearizable read. A revision
+    /// precondition proves at commit time that the copy was current.
+    ///
+    /// Returns `None` if the copy may be stale or admission rejects the update. Nothing was written in that case, and
+    /// the caller must retry after a linearizable read.
     async fn update_as_known(&self, admitted: &Admitted, asked: Asked<'_>) -> Result<Option<Outcome>, Status> {
         let options = asked.1;
         let Some(live) = self.consensus.local().state.get(&admitted.object.key()) else {
@@ -341,6 +349,7 @@ impl ObjectsService {
         Ok(Some(outcome).filter(|_| !is_newer))
     }
 
+    /// Builds the response to a write, adding warnings about the stored object.
     fn answer(&self, outcome: Outcome, admitted: &Admitted, who: &Identity) -> Result<ObjectAnswer, Status> {
         let mut warnings = admitted.warnings.clone();
         if !outcome.object.is_empty() {
@@ -354,7 +363,7 @@ impl ObjectsService {
         ObjectAnswer::decided(outcome, warnings)
     }
 
-    /// Merges and proposes until no other writer came in between.
+    /// Performs an apply: merges and proposes, and retries if a concurrent write changed the object.
     pub(super) async fn merge(&self, admitted: &Admitted, asked: Asked<'_>) -> Result<ObjectAnswer, Status> {
         let options = asked.1;
         let key = admitted.object.key();
@@ -368,7 +377,7 @@ impl ObjectsService {
             });
             let (put, effect) = match permitted {
                 Ok(merged) => merged,
-                // What this member has may be old: nothing is refused for it.
+                // The first attempt uses local state, which may be stale. Read again before rejecting the request.
                 Err(_) if attempt == 0 => {
                     snapshot = self.read().await?;
                     continue;
@@ -390,11 +399,12 @@ impl ObjectsService {
             }
             snapshot = self.read().await?;
         }
-        Err(status::bad_request("no attempt was made"))
+        Err(status::bad_request("apply failed: no merge was attempted"))
     }
 }
 
-/// For who calls in this process. On the wire [`crate::api::served`] answers, with what is encoded already.
+/// Decodes a response for in-process callers. Network requests go through `FastPathService`, which sends objects
+/// without decoding them.
 fn told(answer: Result<ObjectAnswer, Status>) -> Result<Response<ObjectResponse>, Status> {
     answer.map(|answer| Response::new(answer.response()))
 }
@@ -423,9 +433,9 @@ impl objects_server::Objects for ObjectsService {
         told(self.get_for(&caller(&request), request.into_inner()).await)
     }
 
-    /// As [`Self::watch`].
+    /// Serves in-process callers only. See [`into_tonic_response`].
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let (listed, _turn) = self.listed(&caller(&request), request.into_inner()).await?;
+        let (listed, _permit) = self.listed(&caller(&request), request.into_inner()).await?;
         Ok(Response::new(listed))
     }
 
@@ -442,7 +452,7 @@ impl objects_server::Objects for ObjectsService {
         Ok(Response::new(found))
     }
 
-    /// For who calls it in this process. As [`told`].
+    /// Serves in-process callers only. See [`into_tonic_response`].
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let who = caller(&request);
         let (to, answers) = mpsc::channel(STREAM_BUFFER);
@@ -453,34 +463,36 @@ impl objects_server::Objects for ObjectsService {
 }
 
 fn is_service_write(command: &command::Kind) -> bool {
-    matches!(command, command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| it.as_service().is_some()))
+    matches!(command, command::Kind::Put(put) if put.object.as_ref().is_some_and(|object| object.as_service().is_some()))
 }
 
-/// Nodes are few, and are taken out of service where nothing else can be written.
+/// Returns whether `command` is subject to the quota and disk space check. Nodes are exempt: they are few, and draining
+/// one must work even when storage is full.
 fn takes_room(command: &command::Kind) -> bool {
     let command::Kind::Put(put) = command else { return false };
     put.object.as_ref().is_none_or(|object| object.object_kind() != Kind::Node)
 }
 
+/// Converts a wire key, checking that it identifies exactly one object.
 pub(super) fn known_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
-    let key = key.map(Key::from_wire).ok_or_else(|| status::bad_request("a key is required"))?;
+    let key = key.map(Key::from_wire).ok_or_else(|| status::bad_request("an object key is required"))?;
     if key.kind == Kind::Unspecified || key.name.is_empty() {
-        return Err(status::bad_request("a key needs a kind and a name"));
+        return Err(status::bad_request("the object key must have a kind and a name"));
     }
     if key.kind.is_namespaced() && key.namespace.is_empty() {
-        return Err(status::bad_request(format!("an object of kind {} needs a namespace", key.kind.title())));
+        return Err(status::bad_request(format!("a namespace is required for an object of kind {}", key.kind.title())));
     }
     Ok(key)
 }
 
-/// The namespace of a list or watch: none for a kind that is in none, whatever was asked for.
+/// Returns the namespace of a list or watch. It is empty for cluster-scoped kinds, whatever was requested.
 pub(super) fn place(kind: Kind, namespace: &str) -> &str {
     if kind.is_namespaced() { namespace } else { "" }
 }
 
-/// Draws what admission may not: it is pure.
+/// Generates the random values for admission, which must itself be deterministic.
 fn draw() -> Draw {
-    // Kubernetes' alphabet of generated names: no vowels and no look-alikes.
+    // The Kubernetes alphabet for generated names: no vowels and no look-alike characters.
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     let mut random = rand::rng();
     let suffix = (0..5).map(|_| char::from(ALPHABET[random.random_range(0..ALPHABET.len())])).collect();

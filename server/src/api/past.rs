@@ -1,4 +1,4 @@
-//! What objects were, as far as the window of events tells. Pure.
+//! Reads past versions of objects from the history. Performs no IO.
 
 use crate::api::authz;
 use crate::machine::Snapshot;
@@ -10,15 +10,16 @@ use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ObjectRevision, RevisionsResponse};
 use prost::Message as _;
 
-/// Revisions in one answer.
+/// Maximum number of revisions in one response.
 const MOST: usize = 1_000;
-/// A deleted namespace's objects count as just deleted for so long.
+/// How long the objects of a deleted namespace count as just deleted, in milliseconds.
 const MOMENT_MS: u64 = 60_000;
-/// Bytes of objects in one answer; a message has 64 MiB.
+/// Maximum total size of the objects in one response, in bytes. A gRPC message can hold 64 MiB.
 const MOST_BYTES: usize = 32 << 20;
 
-/// Somebody may know nothing of what was up to this revision: whoever may look into one namespace doesn't learn of an earlier one
-/// of that name. 0 = it may know all that the window tells.
+/// Returns the revision up to which the history of `namespace` is hidden from `identity`, or 0 if nothing is hidden.
+///
+/// A caller with access to one namespace must not see objects from an earlier, deleted namespace of the same name.
 #[must_use]
 pub fn since(snapshot: &Snapshot, who: &Identity, namespace: &str) -> u64 {
     let ended = snapshot.history.ended(namespace);
@@ -26,24 +27,26 @@ pub fn since(snapshot: &Snapshot, who: &Identity, namespace: &str) -> u64 {
     if ended == 0 || everywhere() { 0 } else { ended }
 }
 
-/// An object as it was at a revision of the cluster; `None`: there was none.
+/// Returns the object as of cluster revision `revision`, or `None` if it did not exist then.
 ///
 /// # Errors
-/// [`Compacted`] if the window doesn't reach back so far.
+/// Returns [`Compacted`] if the history does not reach back that far.
 pub fn at(snapshot: &Snapshot, key: &Key, revision: u64) -> Result<Option<ObjectRef>, Compacted> {
-    // What the first change after it found is what was there.
+    // The old value of the first later change is the value at `revision`.
     let next = snapshot.history.of(key, revision)?.next();
     Ok(next.map_or_else(|| now(snapshot, key), |change| change.old.clone()))
 }
 
-/// An object as it is; most events are none of the state's.
+/// Returns the current object. Most Events are derived from the history rather than stored in the state.
 #[must_use]
 pub fn now(snapshot: &Snapshot, key: &Key) -> Option<ObjectRef> {
     snapshot.state.get(key).or_else(|| happened::named(snapshot, key))
 }
 
-/// The last state of an object that went with its namespace a moment ago: whoever deletes a namespace and then what was in it has
-/// what it wants. In Kubernetes the objects outlive the namespace's deletion for a while.
+/// Returns the last version of an object that was recently deleted together with its namespace.
+///
+/// This lets a client delete a namespace and then its objects without a `NotFound` error. That works in Kubernetes,
+/// where objects outlive the namespace's deletion for a while.
 #[must_use]
 pub fn went_along(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Option<ObjectRef> {
     let namespace = Key::new(Kind::Namespace, "", &key.namespace);
@@ -54,8 +57,9 @@ pub fn went_along(snapshot: &Snapshot, key: &Key, now_ms: u64) -> Option<ObjectR
     last.old.clone().filter(|_| along)
 }
 
-/// Every revision of an object that the window tells of, and the one that it begins with; at most `limit` and
-/// [`MOST_BYTES`], the newest; none of [`since`] or before.
+/// Returns the versions of an object after revision `since`, preceded by the version it had when the history begins.
+///
+/// If they exceed `limit` or `MAX_RESPONSE_BYTES`, only the newest are returned.
 #[must_use]
 pub fn revisions(snapshot: &Snapshot, key: &Key, (limit, since): (u32, u64)) -> RevisionsResponse {
     let compacted = snapshot.history.compacted().max(since);
@@ -102,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_what_it_was_between_its_changes() {
+    fn returns_object_as_of_past_revision() {
         let mut world = World::new();
         world.create(namespace("a"));
         world.create(namespace("b"));

@@ -1,6 +1,8 @@
-//! The service `Objects` as clients get it: what is asked for most is answered with what is encoded already, events once for
-//! however many watch, and lists are made where they hold up nobody, so that it is known how much waits for their clients.
-//! tonic's own servers answer all other methods and services.
+//! The fast path for the most frequent `Objects` RPCs.
+//!
+//! Single objects are sent in their stored encoding, and each watch event is encoded once for all watchers. Lists are
+//! encoded off the runtime threads, and up front so that their size can be counted against the caller's limit. All
+//! other methods and services go to the tonic servers.
 
 use crate::api::answer::ObjectAnswer;
 use crate::api::authz::Verb;
@@ -23,10 +25,10 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::Service;
 
-/// Largest request of a client, bytes (as kube-apiserver's limit).
+/// Maximum size of a client request in bytes, modelled on kube-apiserver's limit.
 pub const MAX_REQUEST: usize = 4 * 1024 * 1024;
 
-/// The service.
+/// A service that handles the frequent `Objects` RPCs itself and forwards all others.
 #[derive(Clone)]
 pub struct Served {
     objects: Arc<ObjectsService>,
@@ -34,23 +36,23 @@ pub struct Served {
 }
 
 impl Served {
-    /// Takes the most frequent methods from the servers of a port.
+    /// Creates the service. Calls that it does not handle go to `fallback`.
     #[must_use]
     pub fn new(objects: ObjectsService, others: Routes) -> Self {
         Self { objects: Arc::new(objects), others }
     }
 }
 
-/// Answers a call about one object by a method of the service.
-macro_rules! one {
+/// Serves a unary call about one object with the given [`ObjectsService`] method.
+macro_rules! serve_unary {
     ($objects:ident . $method:ident, $request:ident) => {{
         let mut call = Call::new($request, MAX_REQUEST);
         Box::pin(async move {
-            let answer = match call.only().await {
-                Ok(asked) => $objects.$method(&call.who, asked).await,
-                Err(refused) => Err(refused),
+            let result = match call.only().await {
+Ok(message) => $objects.$method(&call.who, message).await,
+Err(error) => Err(error),
             };
-            Ok(framed::one(answer.map(ObjectAnswer::framed)))
+            Ok(framed::one(result.map(ObjectAnswer::framed)))
         })
     }};
 }
@@ -67,11 +69,11 @@ impl Service<http::Request<Body>> for Served {
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let objects = self.objects.clone();
         match request.uri().path() {
-            "/fairlead.v1.Objects/Get" => one!(objects.get_for, request),
-            "/fairlead.v1.Objects/Create" => one!(objects.create_for, request),
-            "/fairlead.v1.Objects/Apply" => one!(objects.apply_for, request),
-            "/fairlead.v1.Objects/Update" => one!(objects.update_for, request),
-            "/fairlead.v1.Objects/Delete" => one!(objects.delete_for, request),
+            "/fairlead.v1.Objects/Get" => serve_unary!(objects.get_for, request),
+            "/fairlead.v1.Objects/Create" => serve_unary!(objects.create_for, request),
+            "/fairlead.v1.Objects/Apply" => serve_unary!(objects.apply_for, request),
+            "/fairlead.v1.Objects/Update" => serve_unary!(objects.update_for, request),
+            "/fairlead.v1.Objects/Delete" => serve_unary!(objects.delete_for, request),
             "/fairlead.v1.Objects/Watch" => {
                 Box::pin(
                     async move { Ok(framed::many(|to| watch(objects, Call::new(request, MAX_REQUEST), to)).await) },
@@ -93,11 +95,11 @@ async fn watch(objects: Arc<ObjectsService>, mut call: Call<WatchRequest>, to: O
 
 async fn list(objects: &ObjectsService, mut call: Call<ListRequest>) -> Result<Framed, Status> {
     let asked = call.only().await?;
-    let (listed, _turn) = objects.listed(&call.who, asked).await?;
+    let (listed, _permit) = objects.listed(&call.who, asked).await?;
     aside(move || Framed::of(&listed)).await.map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The methods about one object, for whoever calls.
+/// The single-object methods, shared by the fast path and the tonic service.
 impl ObjectsService {
     pub(super) async fn create_for(&self, who: &Identity, request: CreateRequest) -> Result<ObjectAnswer, Status> {
         let options = request.options.unwrap_or_default();
@@ -131,7 +133,7 @@ impl ObjectsService {
             }
             0 => Self::live(&snapshot, &key, since)?,
             future if future > revision => {
-                // A quorum confirmed it, unless a local read was asked for: to ask again is no use.
+                // Unless the read was local, a quorum confirmed the current revision, so a retry would not help.
                 return Err(status::bad_request(format!("Too large resource version: {future}, current: {revision}")));
             }
             past if past < since => return Err(status::forgotten(past, since)),

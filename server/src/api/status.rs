@@ -1,4 +1,4 @@
-//! The one table that maps what can go wrong to what a caller sees: gRPC code, Kubernetes reason, detail message.
+//! Maps every API error to what the caller sees: a gRPC code, a Kubernetes reason and a message.
 
 use crate::api::admit::Refused;
 use crate::api::list::Unlisted;
@@ -10,29 +10,29 @@ use fairlead_proto::v1::{FieldProblem, Problem};
 use prost::Message as _;
 use tonic::{Code, Status};
 
-/// Builds a status that carries the problem as its detail.
+/// Builds a status that carries `problem` as its details.
 #[must_use]
 pub fn status(code: Code, problem: Problem) -> Status {
     let detail = problem.encode_to_vec();
     Status::with_details(code, problem.message, detail.into())
 }
 
-/// A refusal by the state machine.
+/// Converts a state machine rejection into a status.
 #[must_use]
 pub fn rejected(rejection: Rejection, revision: u64) -> Status {
-    use rejection::Code as Why;
+    use rejection::Code as RejectionCode;
     let (code, reason) = match rejection.code() {
-        Why::NotFound => (Code::NotFound, "NotFound"),
-        Why::AlreadyExists => (Code::AlreadyExists, "AlreadyExists"),
-        Why::Conflict => (Code::Aborted, "Conflict"),
-        Why::Invalid => (Code::InvalidArgument, "Invalid"),
-        Why::Exhausted => (Code::ResourceExhausted, "InternalError"),
-        Why::Forbidden => (Code::PermissionDenied, "Forbidden"),
-        Why::UnknownOutcome => (Code::Unknown, "Timeout"),
-        Why::Unsupported => (Code::Unimplemented, "BadRequest"),
-        Why::Unspecified => (Code::Internal, "InternalError"),
+        RejectionCode::NotFound => (Code::NotFound, "NotFound"),
+        RejectionCode::AlreadyExists => (Code::AlreadyExists, "AlreadyExists"),
+        RejectionCode::Conflict => (Code::Aborted, "Conflict"),
+        RejectionCode::Invalid => (Code::InvalidArgument, "Invalid"),
+        RejectionCode::Exhausted => (Code::ResourceExhausted, "InternalError"),
+        RejectionCode::Forbidden => (Code::PermissionDenied, "Forbidden"),
+        RejectionCode::UnknownOutcome => (Code::Unknown, "Timeout"),
+        RejectionCode::Unsupported => (Code::Unimplemented, "BadRequest"),
+        RejectionCode::Unspecified => (Code::Internal, "InternalError"),
     };
-    let unknown_outcome = rejection.code() == Why::UnknownOutcome;
+    let unknown_outcome = rejection.code() == RejectionCode::UnknownOutcome;
     status(
         code,
         Problem {
@@ -46,7 +46,7 @@ pub fn rejected(rejection: Rejection, revision: u64) -> Status {
     )
 }
 
-/// All problems of an object at once.
+/// Returns an `Invalid` status that lists all of an object's validation errors.
 #[must_use]
 pub fn invalid(key: &Key, problems: &[Invalid]) -> Status {
     let list = match problems {
@@ -61,7 +61,7 @@ pub fn invalid(key: &Key, problems: &[Invalid]) -> Status {
     )
 }
 
-/// A request that makes no sense whatever the state is.
+/// Returns a `BadRequest` status, for a request that is invalid regardless of the state.
 #[must_use]
 pub fn bad_request(message: impl Into<String>) -> Status {
     status(
@@ -70,7 +70,7 @@ pub fn bad_request(message: impl Into<String>) -> Status {
     )
 }
 
-/// No such object.
+/// Returns a `NotFound` status for `key`.
 #[must_use]
 pub fn not_found(key: &Key, revision: u64) -> Status {
     let message = format!("{key} not found");
@@ -80,7 +80,7 @@ pub fn not_found(key: &Key, revision: u64) -> Status {
     )
 }
 
-/// An object was not there at a revision.
+/// Returns a `NotFound` status for an object that did not exist at a past revision.
 #[must_use]
 pub fn not_there(key: &Key, revision: u64) -> Status {
     let message = format!("{key} not found at revision {revision}");
@@ -90,25 +90,25 @@ pub fn not_there(key: &Key, revision: u64) -> Status {
     )
 }
 
-/// What an object was at a revision is not known any more.
+/// Returns an `Expired` status for a read of an object at a revision that is no longer in the history.
 #[must_use]
 pub fn forgotten(asked: u64, oldest: u64) -> Status {
-    let message = format!("what was at revision {asked} is forgotten: the oldest that is known is {oldest}");
+    let message = format!("revision {asked} is no longer in the history; the oldest available revision is {oldest}");
     status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
 }
 
-/// The event window no longer reaches back to a revision.
+/// Returns the Kubernetes `Expired` status for a list or watch at a revision that is no longer in the history.
 #[must_use]
 pub fn compacted(asked: u64, oldest: u64) -> Status {
     let message = format!("too old resource version: {asked} ({oldest})");
     status(Code::OutOfRange, Problem { reason: "Expired".into(), message, revision: oldest, ..Problem::default() })
 }
 
-/// A revision that this cluster has not reached.
+/// Returns the Kubernetes status for a revision that the cluster has not reached.
 #[must_use]
 pub fn future_revision(asked: u64, current: u64) -> Status {
     let message = format!("Too large resource version: {asked}, current: {current}");
-    // By this cause client-go tells it from other time-outs, and lists anew.
+    // client-go uses this cause to distinguish the error from other timeouts, and then lists again.
     let cause = FieldProblem {
         field: String::new(),
         reason: "ResourceVersionTooLarge".into(),
@@ -120,7 +120,7 @@ pub fn future_revision(asked: u64, current: u64) -> Status {
     )
 }
 
-/// What admission refuses, as a status.
+/// Converts an admission error into a status.
 #[must_use]
 pub fn refused(refused: Refused) -> Status {
     match refused {
@@ -129,7 +129,7 @@ pub fn refused(refused: Refused) -> Status {
     }
 }
 
-/// What a list refuses, as a status.
+/// Converts a list error into a status.
 #[must_use]
 pub fn unlisted(unlisted: Unlisted) -> Status {
     match unlisted {
@@ -139,7 +139,7 @@ pub fn unlisted(unlisted: Unlisted) -> Status {
     }
 }
 
-/// A write that was not decided.
+/// Converts a failed proposal into a status that tells the caller whether the outcome is unknown.
 #[must_use]
 pub fn not_decided(error: &ProposeError) -> Status {
     let (code, reason, unknown_outcome) = match error {
@@ -152,14 +152,14 @@ pub fn not_decided(error: &ProposeError) -> Status {
     status(code, Problem { reason: reason.into(), message: error.to_string(), unknown_outcome, ..Problem::default() })
 }
 
-/// There is no room for what is written. It is certain that nothing was.
+/// Returns a `StorageFull` status for a write that exceeds a storage limit. The write was definitely not executed.
 #[must_use]
 pub fn no_room(why: &str) -> Status {
-    let message = format!("no room for more: {why}");
+    let message = format!("storage limit reached: {why}");
     status(Code::ResourceExhausted, Problem { reason: "StorageFull".into(), message, ..Problem::default() })
 }
 
-/// A read that no quorum confirmed.
+/// Returns the status for a linearizable read that a quorum did not confirm.
 #[must_use]
 pub fn unreadable(error: &ReadError) -> Status {
     status(
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rejection_has_its_code_and_carries_its_detail() {
+    fn maps_rejections_to_codes_with_details() {
         let table = [
             (rejection::Code::NotFound, Code::NotFound),
             (rejection::Code::AlreadyExists, Code::AlreadyExists),
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn several_problems_are_listed_as_kubernetes_does() {
+    fn formats_multiple_problems_like_kubernetes() {
         let key = Key::new(fairlead_proto::v1::Kind::Service, "default", "web");
         let problems = [Invalid::required("spec.ports", ""), Invalid::invalid("spec.type", "x", "bad")];
         let status = invalid(&key, &problems);

@@ -1,24 +1,25 @@
-//! Lists are made by few at once: thousands of objects are read and rendered for each. Whoever asks for many waits for its own, and
-//! holds up nobody else for longer than a list or two.
+//! Limits concurrent list requests, each of which can read and render thousands of objects.
+//!
+//! Each identity queues behind its own lists first, so a caller that sends many delays others by at most a list or two.
 
 use crate::pki::Identity;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
-/// Lists made at once.
+/// Maximum number of lists built concurrently.
 const AT_ONCE: usize = 4;
-/// Those of one identity among them, made or next in line.
+/// Maximum number of lists per identity that are running or waiting for a global permit.
 const OF_ONE: usize = 2;
 
-/// Who makes lists, and who waits to.
+/// Limits concurrent lists, in total and per identity.
 #[derive(Clone)]
 pub struct Turns {
     places: Arc<Semaphore>,
     lines: Arc<Mutex<HashMap<Identity, Weak<Semaphore>>>>,
 }
 
-/// A place among those who make lists.
+/// A permit to build one list.
 pub struct Turn {
     _place: OwnedSemaphorePermit,
     _own: OwnedSemaphorePermit,
@@ -31,16 +32,16 @@ impl Default for Turns {
 }
 
 impl Turns {
-    /// Waits for one.
+    /// Waits for a permit.
     ///
     /// # Errors
-    /// None as long as the semaphores are open, which they always are.
+    /// Fails only if a semaphore is closed, which never happens.
     pub async fn take(&self, who: &Identity) -> Result<Turn, AcquireError> {
         let own = self.line(who).acquire_owned().await?;
         Ok(Turn { _place: self.places.clone().acquire_owned().await?, _own: own })
     }
 
-    /// Where an identity waits for its own lists; in plaintext all are one, and none can be told from another.
+    /// Returns the semaphore for `identity`. Without TLS all callers share one identity, so it gets the full limit.
     fn line(&self, who: &Identity) -> Arc<Semaphore> {
         let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
         let who = who.person();
@@ -59,14 +60,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_for_many_lists_holds_up_nobody_else() {
+    async fn many_lists_from_one_identity_do_not_block_others() {
         let turns = Turns::default();
         let (greedy, other) = (Identity::user("greedy", Vec::new()), Identity::user("other", Vec::new()));
         let lists: Vec<_> = (0..200)
             .map(|_| {
                 let (turns, greedy) = (turns.clone(), greedy.clone());
                 tokio::spawn(async move {
-                    let _turn = turns.take(&greedy).await;
+                    let _permit = turns.take(&greedy).await;
                     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
                 })
             })
@@ -74,12 +75,12 @@ mod tests {
         tokio::task::yield_now().await;
         let begun = tokio::time::Instant::now();
         drop(turns.take(&other).await);
-        assert_eq!(begun.elapsed().as_secs(), 0, "there is a place that the greedy one can't take");
+        assert_eq!(begun.elapsed().as_secs(), 0, "one identity must not take every permit");
         for list in lists {
             list.await.unwrap();
         }
-        assert_eq!(begun.elapsed().as_secs(), 100, "two at once");
+        assert_eq!(begun.elapsed().as_secs(), 100, "one identity runs two lists at a time");
         drop(turns.take(&other).await);
-        assert_eq!(turns.lines.lock().unwrap().len(), 1, "who asks for nothing takes no memory");
+        assert_eq!(turns.lines.lock().unwrap().len(), 1, "idle identities must not be tracked");
     }
 }

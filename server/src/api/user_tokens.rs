@@ -1,4 +1,4 @@
-//! Bearer tokens of users: made once, kept as hashes, listed and deleted.
+//! Creates and lists user bearer tokens. Only a hash of each secret is stored.
 
 use crate::api::access::{AccessService, bad_description, bad_user, random_hex};
 use crate::api::status;
@@ -13,11 +13,11 @@ use fairlead_proto::v1::{
 };
 use tonic::{Code, Status};
 
-/// A token lives so long at most, seconds.
+/// Maximum lifetime of a token, in seconds.
 const MAX_TTL_SECONDS: u64 = 365 * 86_400;
 
 impl AccessService {
-    /// Makes a token for a user. The ones that have expired make room for it.
+    /// Creates a token for a user, first deleting expired tokens to free their slots.
     pub(super) async fn make_user_token(
         &self,
         who: &Identity,
@@ -26,7 +26,7 @@ impl AccessService {
         if let Some(why) = bad_request(request) {
             return Err(status::bad_request(why));
         }
-        // It would open nothing on a server whose doors are open to everybody.
+        // Without TLS every caller already has full access, so a token would be useless.
         self.keeper()?;
         let (state, now) = (self.state().await?, now_ms());
         let (expired, good): (Vec<_>, Vec<_>) = tokens(&state).partition(|token| token.expires_at_ms <= now);
@@ -52,7 +52,7 @@ impl AccessService {
     }
 }
 
-/// All tokens, without what is secret.
+/// Lists all user tokens, without their secrets.
 pub(super) fn listed(state: &State, now_ms: u64) -> ListUserTokensResponse {
     let shown = tokens(state).map(|token| UserTokenStatus {
         id: token.id.clone(),
@@ -77,14 +77,15 @@ fn tokens(state: &State) -> impl Iterator<Item = &StoredToken> + '_ {
 fn bad_request(request: &CreateUserTokenRequest) -> Option<String> {
     let late = || match request.ttl_seconds {
         1..=MAX_TTL_SECONDS => None,
-        _ => Some(format!("a user's token expires: it may live from 1s to {}h", MAX_TTL_SECONDS / 3_600)),
+        _ => Some(format!("a user token's lifetime must be from 1s to {}h", MAX_TTL_SECONDS / 3_600)),
     };
     bad_user(&request.name, &request.groups).or_else(|| bad_description(&request.description)).or_else(late)
 }
 
 fn too_many() -> Status {
     let message = format!(
-        "there are {MOST} users' tokens already, and there can't be more: delete some (`fairlead user token list`, `fairlead user token delete ID`)"
+        "the limit of {MOST} user tokens is reached; delete unused ones with `fairlead user token list` and \
+             `fairlead user token delete ID`"
     );
     status::status(Code::ResourceExhausted, Problem { reason: "Forbidden".into(), message, ..Problem::default() })
 }
@@ -96,7 +97,7 @@ mod tests {
     use crate::pki::identity::ADMINS;
 
     #[test]
-    fn what_a_token_may_say_is_bounded() {
+    fn validates_token_request() {
         let good =
             || CreateUserTokenRequest { name: "bob".into(), ttl_seconds: 60, ..CreateUserTokenRequest::default() };
         assert_eq!(bad_request(&good()), None);
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_says_everything_but_the_secret() {
+    fn lists_tokens_with_expiry_status() {
         let mut world = World::newest();
         world.run(put_user_token("0123456789"));
         let list = listed(world.state(), 7);

@@ -1,4 +1,4 @@
-//! Beginning a watch, and ending it when its watcher may no longer read what it watches.
+//! Starts watches, and ends them when the caller loses read access.
 
 use crate::api::authz::{self, Verb};
 use crate::api::list::Selection;
@@ -15,10 +15,10 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 use tonic::Status;
 
-/// Between two looks at whether a watcher may still watch.
+/// How often a watcher's authorization is rechecked.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Ends when somebody may no longer read what it watches, with the refusal.
+/// Completes with the authorization error once `identity` may no longer read `watched`.
 pub(crate) async fn lost(consensus: Consensus, who: Identity, watched: Key) -> Status {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -29,7 +29,7 @@ pub(crate) async fn lost(consensus: Consensus, who: Identity, watched: Key) -> S
 }
 
 impl ObjectsService {
-    /// A watcher for somebody, and what ends when that may watch no longer.
+    /// Creates a watcher for `identity`, and a future that completes when the caller loses read access.
     pub(super) async fn watch_for<T>(
         &self,
         who: &Identity,
@@ -45,7 +45,7 @@ impl ObjectsService {
         selection.name.clone_from(&request.name);
         let from = (request.from_revision > 0).then_some(request.from_revision);
         match from {
-            // The initial state is linearizable: a watcher sees its own earlier writes.
+            // The initial state is linearizable, so a watcher sees its own earlier writes.
             None if mutant::is_on(Mutant::StaleWatchStart) => {}
             None => drop(self.read().await?),
             Some(revision) if self.consensus.local().state.revision() < revision => {

@@ -1,5 +1,7 @@
-//! The `Workloads` service: what a node's agent writes of its own host. A node has no role; it may write pods that are
-//! bound to it and marked as its workloads (`model::workload`), and tell events of itself, and nothing else.
+//! The `Workloads` gRPC service, through which an agent writes objects for its own node.
+//!
+//! A node has no role. It may only write Pods that are bound to it and carry its workload [`Mark`], and record Events
+//! about itself.
 
 use crate::api::admit::{self, Admitted, Draw};
 use crate::api::guard::caller;
@@ -22,14 +24,14 @@ use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status};
 
-/// Pods that one node's agent may have written.
+/// Maximum number of workload Pods per node.
 const MOST_PODS: usize = 1_000;
-/// Bytes of an event's message, as Kubernetes bounds it.
+/// Maximum length of an Event's message in bytes, as in Kubernetes.
 const MESSAGE: usize = 1_024;
-/// Bytes of an event's reason.
+/// Maximum length of an Event's reason, in bytes.
 const REASON: usize = 128;
 
-/// The gRPC service.
+/// Implements the `Workloads` gRPC service.
 #[derive(Clone)]
 pub struct WorkloadsService {
     consensus: Consensus,
@@ -39,19 +41,19 @@ pub struct WorkloadsService {
 }
 
 impl WorkloadsService {
-    /// One that writes where users' objects are written, with the same log and the same bounds.
+    /// Creates a service that shares the Raft handle, audit log and storage limits of `objects`.
     #[must_use]
     pub fn of(objects: &ObjectsService) -> Self {
         let (consensus, writer) = (objects.consensus.clone(), objects.writer.clone());
         Self { consensus, writer, audit: objects.audit.clone(), space: objects.space.clone() }
     }
 
-    /// What an object is, by this member's own state: the preconditions of a write prove that it was the newest.
+    /// Returns the object from the local state, which may be stale. A write's preconditions prove that it was current.
     fn live(&self, key: &Key) -> Option<ObjectRef> {
         self.consensus.local().state.get(key)
     }
 
-    /// The newest of what an object is.
+    /// Returns the object after a linearizable read.
     async fn newest(&self, key: &Key) -> Result<ObjectRef, Status> {
         let snapshot = self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
         snapshot.state.get(key).ok_or_else(|| status::not_found(key, snapshot.state.revision()))
@@ -69,14 +71,14 @@ impl WorkloadsService {
 
     async fn write(&self, request: WritePodRequest) -> Result<WorkloadResponse, Status> {
         let WritePodRequest { node, pod, uid } = request;
-        let pod = pod.ok_or_else(|| status::bad_request("a write needs a pod"))?;
+        let pod = pod.ok_or_else(|| status::bad_request("the pod field is required"))?;
         if let Some(why) = workload::refusal(&pod, &node) {
             return Err(forbidden(why));
         }
         let admitted = admitted(pod)?;
         if uid.is_empty() {
             if written_by(&self.consensus.local().state, &node) >= MOST_PODS {
-                return Err(status::no_room(&format!("node {node:?} has {MOST_PODS} workloads")));
+                return Err(status::no_room(&format!("node {node:?} already has the maximum of {MOST_PODS} workloads; remove one before adding another")));
             }
             let draw = Draw { uid: uuid::Uuid::new_v4().to_string(), suffix: String::new() };
             let put = admit::create(&admitted, draw).map_err(refused)?;
@@ -88,7 +90,7 @@ impl WorkloadsService {
             let is_newer = outcome
                 .rejection
                 .as_ref()
-                .is_some_and(|it| matches!(it.code(), rejection::Code::Conflict | rejection::Code::NotFound));
+                .is_some_and(|rejected| matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound));
             if !is_newer {
                 return decided(outcome);
             }
@@ -101,10 +103,11 @@ impl WorkloadsService {
     async fn delete(&self, request: DeletePodRequest) -> Result<WorkloadResponse, Status> {
         let key = Key::new(Kind::Pod, request.namespace, request.name);
         if request.uid.is_empty() {
-            return Err(status::bad_request("a deletion needs the pod's uid"));
+            return Err(status::bad_request("the pod's UID is required to delete it"));
         }
         let of = (request.node.as_str(), request.uid.as_str());
-        // Marks can't be taken for granted of another incarnation, and the command asks for this one.
+        // The local copy proves ownership only if it has the UID that the delete command requires. Otherwise check the
+        // latest state.
         if self.live(&key).is_none_or(|live| is_of(&live, of).is_err()) {
             is_of(&*self.newest(&key).await?, of)?;
         }
@@ -119,7 +122,7 @@ impl WorkloadsService {
 
     async fn tell(&self, request: TellRequest) -> Result<WorkloadResponse, Status> {
         if request.reason.len() > REASON || !request.reason.chars().all(|letter| letter.is_ascii_alphanumeric()) {
-            return Err(status::bad_request("an event's reason is a word in CamelCase"));
+            return Err(status::bad_request("an event's reason must be a CamelCase word of at most 128 ASCII letters and digits"));
         }
         let node = request.node.clone();
         let fresh = event(request, now_ms());
@@ -180,10 +183,10 @@ impl workloads_server::Workloads for WorkloadsService {
     }
 }
 
-/// A node may speak for itself only.
+/// Checks that `node` is a valid name and that a calling node acts only for itself.
 fn itself(who: &Identity, node: &str) -> Result<(), Status> {
     match who {
-        Identity::Node(name) if name != node => Err(forbidden(format!("{who} may not write for node {node:?}"))),
+        Identity::Node(name) if name != node => Err(forbidden(format!("{who} is not allowed to write for node {node:?}"))),
         _ if !fairlead_proto::convert::is_dns1123_subdomain(node) => {
             Err(status::bad_request(format!("node name {node:?} is not a DNS-1123 subdomain")))
         }
@@ -191,14 +194,14 @@ fn itself(who: &Identity, node: &str) -> Result<(), Status> {
     }
 }
 
-/// A pod is this incarnation, and one of the node's workloads.
+/// Checks that the Pod is one of the node's workloads and has the expected UID.
 fn is_of(live: &Object, (node, uid): (&str, &str)) -> Result<(), Status> {
     let key = live.key();
     if live.as_pod().and_then(|pod| Mark::of(pod, node)).is_none() {
-        return Err(forbidden(format!("{key} is no workload of node {node:?}")));
+        return Err(forbidden(format!("{key} is not a workload of node {node:?}")));
     }
     if live.metadata().uid != uid {
-        let why = format!("{key} is another incarnation: {}, not {uid}", live.metadata().uid);
+        let why = format!("{key} was recreated: its UID is {}, not {uid}", live.metadata().uid);
         return Err(refusal((Code::Aborted, "Conflict"), why));
     }
     Ok(())
@@ -219,7 +222,8 @@ fn update(admitted: &Admitted, live: &Object) -> Result<command::Kind, Status> {
     Ok(command::Kind::Put(put))
 }
 
-/// An event of a node. The same told again has the same name.
+/// Builds an Event about a node. The name is derived from the reason and message, so a repeated event has the same
+/// name.
 fn event(request: TellRequest, at_ms: u64) -> Event {
     let end = (0..=MESSAGE.min(request.message.len())).rev().find(|end| request.message.is_char_boundary(*end));
     let message = request.message[..end.unwrap_or(0)].to_owned();
@@ -271,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_has_the_name_of_what_it_says_and_fits() {
+    fn event_name_depends_on_content_and_message_is_truncated() {
         let told = |message: &str, at| {
             let request = TellRequest { node: "n1".into(), reason: "X".into(), message: message.into(), warning: true };
             event(request, at)

@@ -1,9 +1,12 @@
-//! The service `kubernetes` in namespace `default`: how pods find Kubernetes' API, with the servers as its endpoints.
+//! Maintains the `kubernetes` Service in the `default` namespace, through which pods find the REST API. Its endpoints
+//! are the servers.
 //!
-//! `wanted` is pure. The leader asks every member each second; one that does not answer twice, or is of another term, can't reach the
-//! quorum and is taken out, as kube-apiserver's lease reconciler does after 15 s. The last ones are never taken out: where nobody
-//! answers, it is the asker who is cut off. Servers that speak plaintext, or that listen on loopback only, have nothing to offer
-//! and make no service.
+//! The leader polls every member once a second. A member that misses two polls, or reports a different term, cannot
+//! reach the quorum and is removed, as kube-apiserver's lease reconciler does after 15 s. The last endpoints are never
+//! removed: if no member responds, it is the leader that is cut off. Servers that run without TLS or listen only on
+//! loopback are not endpoints, and with no endpoints the Service is not created.
+//!
+//! [`plan_writes`] is pure.
 
 use crate::machine::ranges::Cidrs;
 use crate::machine::{State, derive, slices};
@@ -22,18 +25,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Name of the service, and of its endpoints.
+/// Name of the Service and of its Endpoints object.
 pub const NAME: &str = "kubernetes";
-/// The name of its port.
+/// Name of the Service's port.
 const PORT: &str = "https";
-/// The port of its VIP.
+/// The Service's port number.
 const NUMBER: i32 = 443;
-/// Between two rounds.
+/// How often the members are polled.
 const ASK_EVERY: Duration = Duration::from_secs(1);
-/// Rounds without an answer after which a member is out.
+/// Number of consecutive missed polls after which a member is removed.
 const MISSES: u32 = 2;
 
-/// The first address of a range, which is the service's if nobody has it: certificates name it.
+/// Returns the first host address of `range`. The Service uses it as its ClusterIP if it is free, because the server
+/// certificates include it.
 #[must_use]
 pub fn address(range: &IpNet) -> Option<IpAddr> {
     match range.network() {
@@ -42,8 +46,10 @@ pub fn address(range: &IpNet) -> Option<IpAddr> {
     }
 }
 
-/// What is to be written so that the service is there and leads to these servers; nothing, if it does or if somebody made a
-/// service of that name for pods.
+/// Returns the writes that make the Service exist with `servers` as its endpoints.
+///
+/// Returns none if it is up to date, if `servers` is empty, or if a user created a Service of that name with a
+/// selector.
 #[must_use]
 pub fn wanted(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) -> Vec<Put> {
     let key = |kind: Kind| Key::new(kind, DEFAULT_NAMESPACE, NAME);
@@ -74,7 +80,8 @@ pub fn wanted(state: &State, servers: &BTreeSet<SocketAddr>, uids: [String; 2]) 
     puts
 }
 
-/// The record has these endpoints, of its own or from a slice that somebody wrote, and no others of its own.
+/// Returns whether `record` contains all of `endpoints`, directly or from a user's EndpointSlice, and has no other
+/// direct endpoints.
 fn leads_to(record: &Endpoints, endpoints: &[Endpoint]) -> bool {
     let has = |wanted: &Endpoint| {
         record.endpoints.iter().any(|one| one.address == wanted.address && one.ports == wanted.ports)
@@ -91,7 +98,7 @@ fn metadata(uid: String) -> ObjectMeta {
     ObjectMeta { name: NAME.to_owned(), namespace: DEFAULT_NAMESPACE.to_owned(), uid, ..ObjectMeta::default() }
 }
 
-/// As kube-apiserver makes it (pkg/controlplane/controller/kubernetesservice).
+/// Builds the Service as kube-apiserver does (`pkg/controlplane/controller/kubernetesservice`).
 fn kubernetes(state: &State, uid: String) -> Service {
     let free = |address: &IpAddr| state.service_at(*address).is_none() && state.reservations(*address).next().is_none();
     let ranges = state.settings().service_cidr.parse::<Cidrs>().ok();
@@ -126,23 +133,26 @@ fn endpoint(server: &SocketAddr) -> Endpoint {
     Endpoint { address: server.ip().to_string(), ready: true, serving: true, ports: vec![port], ..Endpoint::default() }
 }
 
-/// Where a member serves Kubernetes' API, if pods can reach it there.
+/// Returns a member's REST API address, if pods can reach it.
 fn served(status: &MemberStatus) -> Option<SocketAddr> {
     let address: SocketAddr = status.https_address.parse().ok()?;
     (!address.ip().is_loopback() && !address.ip().is_unspecified()).then_some(address)
 }
 
-/// Members that answered lately, and where each serves.
+/// Tracks which members responded recently, and their REST API addresses.
 #[derive(Default)]
 pub struct Heard {
-    /// Where each serves, and how many rounds ago it said so.
+    /// Each member's address and number of consecutive missed polls.
     members: BTreeMap<u64, (SocketAddr, u32)>,
-    /// What the round before came to.
+    /// The last non-empty set of addresses.
     last: BTreeSet<SocketAddr>,
 }
 
 impl Heard {
-    /// A round: what members said of themselves, by id; `None` = nothing. Answers of another term are none.
+    /// Records one poll and returns the addresses that should be endpoints.
+    ///
+    /// `responses` maps member IDs to their status, or to `None` if they did not respond. A response from another term
+    /// counts as missed.
     pub fn round(&mut self, term: u64, answers: &BTreeMap<u64, Option<MemberStatus>>) -> BTreeSet<SocketAddr> {
         self.members.retain(|member, _| answers.contains_key(member));
         for (member, answer) in answers {
@@ -166,7 +176,7 @@ impl Heard {
     }
 }
 
-/// Keeps it while this member leads.
+/// Maintains the Service while this member is the leader.
 pub async fn run(consensus: Consensus, writer: Writer, own: impl Fn() -> MemberStatus, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(ASK_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -190,7 +200,7 @@ pub async fn run(consensus: Consensus, writer: Writer, own: impl Fn() -> MemberS
         let answers = futures::future::join_all(asked).await.into_iter().chain([(status.id, Some(own()))]).collect();
         let servers = heard.round(status.term, &answers);
         rounds = rounds.saturating_add(1);
-        // Whoever leads since a moment ago has not heard everybody: nobody is taken out on its first words.
+        // A new leader may not have heard from every member yet, so it removes none during its first polls.
         if rounds <= MISSES {
             continue;
         }
@@ -199,9 +209,9 @@ pub async fn run(consensus: Consensus, writer: Writer, own: impl Fn() -> MemberS
             match writer.propose(command::Kind::Put(put)).await.map(|outcome| outcome.rejection) {
                 Ok(None) => {}
                 Ok(Some(refused)) => {
-                    tracing::warn!(why = refused.message, "the service kubernetes is not as it should be")
+                    tracing::warn!(why = refused.message, "a write to the kubernetes Service was rejected")
                 }
-                Err(error) => tracing::debug!(%error, "the service kubernetes is not written yet"),
+                Err(error) => tracing::debug!(%error, "failed to write the kubernetes Service; will retry"),
             }
         }
     }
@@ -226,9 +236,9 @@ mod tests {
     }
 
     #[test]
-    fn the_service_is_made_with_the_first_address_and_leads_to_the_servers() {
+    fn creates_service_with_first_address_and_server_endpoints() {
         let mut world = World::new();
-        assert_eq!(write(&mut world, &[]), 0, "nothing to offer");
+        assert_eq!(write(&mut world, &[]), 0, "no servers, so no Service");
         assert_eq!(write(&mut world, &["10.0.0.1:7443", "10.0.0.2:8443"]), 2);
         let made = world.service(NAME);
         assert_eq!(made.spec.unwrap().cluster_ips, ["10.96.0.1"]);
@@ -236,16 +246,16 @@ mod tests {
         let led: Vec<_> = record.as_endpoints().unwrap().endpoints.clone();
         let led: Vec<_> = led.iter().map(|one| format!("{}:{}", one.address, one.ports[0].port)).collect();
         assert_eq!(led, ["10.0.0.1:7443", "10.0.0.2:8443"]);
-        assert_eq!(write(&mut world, &["10.0.0.1:7443", "10.0.0.2:8443"]), 0, "it is as it should be");
+        assert_eq!(write(&mut world, &["10.0.0.1:7443", "10.0.0.2:8443"]), 0, "already up to date");
         assert_eq!(write(&mut world, &["10.0.0.2:8443"]), 1);
         assert_eq!(world.endpoints(NAME).len(), 1);
         world.delete(Kind::Service, NAME);
-        assert!(write(&mut world, &["10.0.0.2:8443"]) > 0, "it comes back");
+        assert!(write(&mut world, &["10.0.0.2:8443"]) > 0, "a deleted Service is recreated");
         assert_eq!(world.endpoints(NAME).len(), 1);
     }
 
     #[test]
-    fn another_address_is_taken_if_the_first_is_somebodys_and_a_service_for_pods_is_left_alone() {
+    fn avoids_allocated_first_address_and_keeps_user_service() {
         let mut world = World::new();
         world.create(crate::machine::tests::service_with("web", |spec| spec.cluster_ip = "10.96.0.1".into()));
         write(&mut world, &["10.0.0.1:7443"]);
@@ -257,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn another_address_is_taken_if_a_host_uses_the_first() {
+    fn avoids_first_address_used_by_a_node() {
         let mut world = World::newest();
         world.node_up("n1", "10.96.0.1");
         write(&mut world, &["10.0.0.1:7443"]);
@@ -265,14 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn on_a_dual_stack_cluster_it_has_the_first_address_of_the_default_family_alone() {
+    fn uses_only_default_family_on_dual_stack_cluster() {
         let mut world = World::dual_stack();
         write(&mut world, &["10.0.0.1:7443"]);
         assert_eq!(world.service(NAME).spec.unwrap().cluster_ips, ["10.96.0.1"]);
     }
 
     #[test]
-    fn a_server_that_loses_contact_leaves_and_the_last_one_stays() {
+    fn removes_unresponsive_server_but_keeps_last_endpoints() {
         let says = |address: &str, term: u64| {
             Some(MemberStatus { https_address: address.into(), term, ..MemberStatus::default() })
         };
@@ -283,17 +293,17 @@ mod tests {
         let mut heard = Heard::default();
         let (a, b) = ("10.0.0.1:7443", "10.0.0.2:7443");
         let all = round(&mut heard, [says(a, 7), says(b, 7), says("127.0.0.1:7443", 7)]);
-        assert_eq!(all, servers(&[a, b]), "loopback is nobody else's");
-        assert_eq!(round(&mut heard, [says(a, 7), None, None]), servers(&[a, b]), "one lost answer is no lost contact");
-        assert_eq!(round(&mut heard, [says(a, 7), says(b, 6), None]), servers(&[a]), "another term's is none");
+        assert_eq!(all, servers(&[a, b]), "loopback addresses are excluded");
+        assert_eq!(round(&mut heard, [says(a, 7), None, None]), servers(&[a, b]), "one missed poll is tolerated");
+        assert_eq!(round(&mut heard, [says(a, 7), says(b, 6), None]), servers(&[a]), "a response from another term counts as missed");
         assert_eq!(round(&mut heard, [says(a, 7), says(b, 7), None]), servers(&[a, b]));
         assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]));
-        assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]), "it is we who are cut off");
-        assert_eq!(round(&mut heard, [says(a, 7), says("", 7), None]), servers(&[a]), "it serves no more");
+        assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]), "the last endpoints stay when the leader is cut off");
+        assert_eq!(round(&mut heard, [says(a, 7), says("", 7), None]), servers(&[a]), "a member that stops serving is removed immediately");
     }
 
     #[test]
-    fn the_first_address_of_a_range() {
+    fn returns_first_address_of_range() {
         for (range, first) in [("10.96.0.0/12", "10.96.0.1"), ("fd00::/108", "fd00::1")] {
             assert_eq!(address(&range.parse().unwrap()), first.parse().ok());
         }

@@ -1,7 +1,8 @@
-//! Compares the members' states: all of one index must have one digest. Who differs is stopped, before it answers much
-//! that is wrong.
+//! Checks that the members' states are consistent: at the same log index, all must have the same digest. A member that
+//! diverges is fenced (stopped) before it serves many wrong responses.
 //!
-//! `judge` is pure. What a majority of the voters has is right; where there is none, an alarm is all.
+//! The digest that a majority of the voters has is correct. Without such a majority, the check only raises an alarm.
+//! [`compare_digests`] is pure.
 
 use crate::controller::lease::Alarms;
 use crate::raft::Consensus;
@@ -11,25 +12,27 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Between two comparisons: a member that differs is found within a second.
+/// How often digests are compared. Chosen so that a diverged member is found within a second.
 const COMPARE_EVERY: Duration = Duration::from_millis(400);
-/// Time for a member to answer.
+/// Timeout for a request to another member.
 const ANSWER_WITHIN: Duration = Duration::from_millis(300);
 
-/// Digests by index.
+/// A member's state digests, as (log index, digest) pairs.
 pub type Digests = Vec<(u64, String)>;
 
-/// What a comparison says.
+/// The result of comparing the members' digests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// Members that differ from a majority of the voters, and the first index at which they do.
+    /// The members that differ from a majority of the voters, each with the first index at which it differs.
     pub wrong: BTreeMap<u64, u64>,
-    /// An index at which states differ and no majority says which is right.
+    /// The first index at which states differ and no digest has a majority.
     pub unclear: Option<u64>,
 }
 
-/// Judges the digests of a round. Only what a majority of all voters has is right: of few that happen to answer for one
-/// index, the wrong one may be as many.
+/// Compares the digests of one round.
+///
+/// A digest is correct only if a majority of all voters has it. A majority of the few members that reported an index is
+/// not enough, because those could be the diverged ones.
 #[must_use]
 pub fn judge(voters: &BTreeSet<u64>, all: &BTreeMap<u64, Digests>) -> Verdict {
     let mut by_index: BTreeMap<u64, BTreeMap<&str, Vec<u64>>> = BTreeMap::new();
@@ -53,7 +56,7 @@ pub fn judge(voters: &BTreeSet<u64>, all: &BTreeMap<u64, Digests>) -> Verdict {
     verdict
 }
 
-/// Compares while this member leads.
+/// Compares digests periodically while this member is the leader.
 pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(COMPARE_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -71,7 +74,8 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
         let all = collect(&consensus, own).await;
         let verdict = judge(&status.voters, &all);
         if let (Some(index), true) = (verdict.unclear, verdict.wrong.is_empty()) {
-            let said = format!("members' states differ at index {index}, and no majority says which is right yet");
+            let said = format!("the members' states differ at log index {index}, and there is no majority yet to determine which \
+                 is correct; if this persists, run `fairlead snapshot save` against each member and report a bug");
             alarms.set("divergence", Some(said));
         }
         let agreed = verdict == Verdict::default();
@@ -79,7 +83,9 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
             let members = consensus.members();
             let name = members.iter().find(|one| one.id == member).map_or("?", |one| one.name.as_str());
             let said = format!(
-                "the state of member {name} differs from the others' since index {index} at the latest: it was stopped"
+                "member {name} was stopped because its state diverged from the majority at or before log \
+                     index {index}; keep its data directory for analysis, then remove the member and join it \
+                     again as a new one"
             );
             alarms.set("divergence", Some(said));
             let reason = "its digest is not theirs";
@@ -92,7 +98,7 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
                 let _ = tokio::time::timeout(ANSWER_WITHIN, peer.fence(request)).await;
             }
         }
-        // It answers again: with its data given back.
+        // Clear the alarm only when every member responds and agrees, so that it stays raised while one is stopped.
         if agreed && all.len() == consensus.members().len() {
             alarms.set("divergence", None);
         }
@@ -121,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_of_all_voters_is_right() {
+    fn only_majority_of_all_voters_decides() {
         let all = |list: &[(u64, &[(u64, &str)])]| -> BTreeMap<u64, Digests> {
             list.iter().map(|(member, list)| (*member, digests(list))).collect()
         };
@@ -129,17 +135,17 @@ mod tests {
         let wrong = |list: &[(u64, u64)]| Verdict { wrong: list.iter().copied().collect(), unclear: None };
         let unclear = |index| Verdict { wrong: BTreeMap::new(), unclear: Some(index) };
         let same = all(&[(1, &[(64, "a"), (70, "b")]), (2, &[(64, "a")]), (3, &[(64, "a"), (69, "c")])]);
-        assert_eq!(judge(&voters, &same), Verdict::default(), "other indices say nothing");
+        assert_eq!(judge(&voters, &same), Verdict::default(), "digests at different indices are not compared");
         let one = all(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "a"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
         assert_eq!(judge(&voters, &one), wrong(&[(2, 128)]));
         let first = all(&[(1, &[(64, "a"), (128, "b")]), (2, &[(64, "y"), (128, "x")]), (3, &[(64, "a"), (128, "b")])]);
-        assert_eq!(judge(&voters, &first), wrong(&[(2, 64)]), "where it began");
-        // The third has not come so far: either of the two may be wrong.
+        assert_eq!(judge(&voters, &first), wrong(&[(2, 64)]), "the first diverging index is reported");
+        // The third member has not reached index 100, so either of the other two could be wrong.
         let early = all(&[(1, &[(100, "x")]), (2, &[(100, "a")]), (3, &[(99, "c")])]);
         assert_eq!(judge(&voters, &early), unclear(100));
         let mixed = all(&[(1, &[(128, "x"), (130, "y")]), (2, &[(128, "a"), (130, "b")]), (3, &[(128, "a")])]);
         assert_eq!(judge(&voters, &mixed), Verdict { wrong: BTreeMap::from([(1, 128)]), unclear: Some(130) });
         let learner = all(&[(1, &[(64, "a")]), (4, &[(64, "x")]), (5, &[(64, "x")])]);
-        assert_eq!(judge(&BTreeSet::from([1]), &learner), wrong(&[(4, 64), (5, 64)]), "learners have no say");
+        assert_eq!(judge(&BTreeSet::from([1]), &learner), wrong(&[(4, 64), (5, 64)]), "learners do not count towards the majority");
     }
 }

@@ -1,6 +1,7 @@
-//! Forgets what clients told: an Event goes an hour after it happened last, as kube-apiserver's `--event-ttl` has it.
+//! Deletes stored Events an hour after their last occurrence, like kube-apiserver's `--event-ttl`.
 //!
-//! `stale` is pure. Each goes by a Delete that names its revision: one that happened again meanwhile stays.
+//! Each delete has a revision precondition, so an Event that recurs in the meantime is kept. [`expired_events`] is
+//! pure.
 
 use crate::machine::State;
 use crate::raft::Consensus;
@@ -9,14 +10,14 @@ use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::v1::{Event, Kind};
 use tokio_util::sync::CancellationToken;
 
-/// How long an event is kept after it happened last, seconds.
+/// How long an Event is kept after its last occurrence, in seconds.
 const KEPT_SECONDS: i64 = 3_600;
-/// Between two looks.
+/// How often to check for expired Events.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(30);
-/// Events that one look forgets.
+/// Maximum number of Events deleted per check.
 const AT_ONCE: usize = 256;
 
-/// The events to forget at an instant (seconds since 1970), at most so many.
+/// Returns delete commands for up to `limit` Events that have expired at `now`, in Unix seconds.
 #[must_use]
 pub fn stale(state: &State, now: i64, most: usize) -> Vec<Delete> {
     let events = state.list(Kind::Event, "").filter(|object| {
@@ -32,7 +33,7 @@ pub fn stale(state: &State, now: i64, most: usize) -> Vec<Delete> {
     events.take(most).map(|event| delete(&event)).collect()
 }
 
-/// When an event happened last, as far as its teller says so, and not before it was told.
+/// Returns the time of an Event's last occurrence as reported by its client, but no earlier than its creation.
 fn last_seen(event: &Event) -> i64 {
     let seconds = |text: &str| text.parse().map(jiff::Timestamp::as_second).unwrap_or_default();
     let told = event.metadata.as_ref().map(|metadata| seconds(&metadata.creation_timestamp)).unwrap_or_default();
@@ -42,7 +43,7 @@ fn last_seen(event: &Event) -> i64 {
     said.max(told)
 }
 
-/// Forgets them while this member leads.
+/// Deletes expired Events while this member is the leader.
 pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(LOOK_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -57,7 +58,7 @@ pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken
         let now = i64::try_from(crate::write::now_ms() / 1000).unwrap_or(i64::MAX);
         for delete in stale(&consensus.local().state, now, AT_ONCE) {
             if let Err(error) = writer.propose(command::Kind::Delete(delete)).await {
-                tracing::debug!(%error, "an event is not forgotten yet");
+                tracing::debug!(%error, "failed to delete an expired Event; will retry");
             }
         }
     }
@@ -69,11 +70,11 @@ mod tests {
     use crate::machine::tests::{World, event, put_with};
 
     #[test]
-    fn an_event_goes_an_hour_after_it_happened_last() {
+    fn event_expires_an_hour_after_last_occurrence() {
         let mut world = World::newest();
         let mut told = |name: &str, last: &str, extra: &str| {
-            let told = Event { last_timestamp: last.into(), extra_json: extra.into(), ..event(name) };
-            world.run(put_with(told.into(), None));
+let stored = Event { last_timestamp: last.into(), extra_json: extra.into(), ..event(name) };
+            world.run(put_with(stored.into(), None));
         };
         let told_at = 1_700_000_003;
         told("once", "", "");

@@ -1,8 +1,11 @@
-//! Node leases: heartbeats stay in the leader's memory; only transitions go through the log.
+//! Expires node leases. Heartbeats stay in the leader's memory; only lease transitions go through the Raft log.
 //!
-//! `judge` is pure. A new leader gives every node a fresh grace. If most nodes fall silent at once, it is more likely us:
-//! nothing expires, and an alarm says so. Nodes that stopped at one moment were last heard at different ones: when the first
-//! one's grace ends, the others have missed some of their words.
+//! A new leader gives every node a full grace period. If most nodes stop sending heartbeats at once, the fault is more
+//! likely on the servers' side, so no lease expires and an alarm is raised. Nodes that stop at the same moment sent
+//! their last heartbeats at different times, so that check counts every node that has missed some heartbeats, not only
+//! those whose grace period is over.
+//!
+//! [`evaluate_leases`] is pure.
 
 use crate::raft::Consensus;
 use crate::sync::board::{Board, Word};
@@ -14,31 +17,32 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Between two judgements.
+/// How often leases are evaluated.
 const JUDGE_EVERY: Duration = Duration::from_millis(250);
-/// More than this share of the live nodes silent at once is not believed.
+/// If more than this fraction of the live nodes is silent, no leases are expired.
 const MASS_FAILURE: f64 = 0.55;
-/// Part of its grace after which a node counts as silent for that: it is heard several times a grace.
+/// Fraction of its grace period after which a node counts as silent for the mass failure check. A node sends several
+/// heartbeats per grace period.
 const MISSED: f64 = 0.5;
-/// Clusters smaller than this have no majority worth the name.
+/// Minimum number of live nodes for the mass failure check. A fraction of fewer nodes is not meaningful.
 const MASS_FAILURE_MIN_NODES: usize = 3;
 
-/// Names of all alarms.
+/// The names of all alarms.
 pub const ALARMS: &[&str] = &["audit", "backup", "disk", "divergence", "mass-failure", "space", "twins"];
 
-/// Alarms in force.
+/// The active alarms and their messages, by name.
 #[derive(Default)]
 pub struct Alarms(Mutex<BTreeMap<&'static str, String>>);
 
 impl Alarms {
-    /// Raises or replaces an alarm, or clears it with `None`.
-    pub fn set(&self, name: &'static str, sentence: Option<String>) {
-        debug_assert!(ALARMS.contains(&name), "{name} is not among the names");
+    /// Raises the alarm `name` or replaces its message. `None` clears it.
+    pub fn set(&self, name: &'static str, message: Option<String>) {
+        debug_assert!(ALARMS.contains(&name), "unknown alarm name: {name}");
         let mut alarms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match sentence {
-            Some(sentence) => {
-                if alarms.insert(name, sentence.clone()).is_none() {
-                    tracing::error!(alarm = name, sentence, "alarm raised");
+        match message {
+            Some(message) => {
+                if alarms.insert(name, message.clone()).is_none() {
+                    tracing::error!(alarm = name, sentence = message, "alarm raised");
                 }
             }
             None => {
@@ -49,30 +53,32 @@ impl Alarms {
         }
     }
 
-    /// Names of those in force.
+    /// Returns the names of the active alarms.
     #[must_use]
     pub fn names(&self) -> Vec<&'static str> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
     }
 
-    /// All sentences.
+    /// Returns the messages of the active alarms.
     #[must_use]
     pub fn list(&self) -> Vec<String> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 }
 
-/// What to do about silence.
+/// The result of evaluating the leases.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Judgement {
-    /// Leases to expire.
+    /// The leases to expire.
     pub expire: Vec<LeaseEpoch>,
-    /// Nodes that are silent, if there are too many of them to be believed.
+    /// The silent nodes, if there are so many that expiry is suspended. Empty otherwise.
     pub frozen: Vec<String>,
 }
 
-/// Judges every unexpired lease. `leader_for`: how long this server has led; a node that it has never heard is silent
-/// for that long.
+/// Decides which unexpired leases to expire.
+///
+/// `leader_for` is how long this server has been the leader. A node never counts as silent for longer than that, and a
+/// node without any heartbeat counts as silent for exactly that long.
 #[must_use]
 pub fn judge(leases: &[LeaseEpoch], words: &HashMap<String, Word>, now: Instant, leader_for: Duration) -> Judgement {
     let live: Vec<_> = leases.iter().filter(|lease| !lease.expired).collect();
@@ -85,7 +91,7 @@ pub fn judge(leases: &[LeaseEpoch], words: &HashMap<String, Word>, now: Instant,
         silent.map(|lease| (*lease).clone()).collect::<Vec<_>>()
     };
     let (silent, missed) = (silent_for(1.0), silent_for(MISSED));
-    #[allow(clippy::cast_precision_loss, reason = "a share of at most thousands")]
+    #[allow(clippy::cast_precision_loss, reason = "node counts are at most in the thousands")]
     let share = missed.len() as f64 / live.len().max(1) as f64;
     if !silent.is_empty() && live.len() >= MASS_FAILURE_MIN_NODES && share > MASS_FAILURE {
         return Judgement { expire: Vec::new(), frozen: missed.into_iter().map(|lease| lease.node).collect() };
@@ -93,7 +99,7 @@ pub fn judge(leases: &[LeaseEpoch], words: &HashMap<String, Word>, now: Instant,
     Judgement { expire: silent, frozen: Vec::new() }
 }
 
-/// Expires silent nodes while this server leads.
+/// Expires the leases of silent nodes while this server is the leader.
 pub async fn run(consensus: Consensus, writer: Writer, nodes: (Arc<Board>, Arc<Alarms>), cancel: CancellationToken) {
     let (board, alarms) = nodes;
     let mut led_since: Option<Instant> = None;
@@ -123,7 +129,8 @@ pub async fn run(consensus: Consensus, writer: Writer, nodes: (Arc<Board>, Arc<A
         let judgement = board.look(|words| judge(&leases, words, now, led_for));
         let alarm = (!judgement.frozen.is_empty()).then(|| {
             format!(
-                "{} of {} nodes fell silent at once: endpoint removal is frozen until most are heard again ({})",
+                "{} of {} nodes stopped sending heartbeats at the same time, so endpoint removal is frozen \
+                     until most of them return; check the network between the servers and these nodes: {}",
                 judgement.frozen.len(),
                 leases.iter().filter(|lease| !lease.expired).count(),
                 judgement.frozen.join(", ")
@@ -135,12 +142,12 @@ pub async fn run(consensus: Consensus, writer: Writer, nodes: (Arc<Board>, Arc<A
             tracing::warn!(
                 node = lease.node,
                 grace_s = lease.grace_seconds,
-                "node fell silent: its pods leave the endpoints"
+                "node missed its heartbeats; expiring its lease and removing its pods from the endpoints"
             );
             let command =
                 command::Kind::ExpireNode(ExpireNode { node: lease.node.clone(), observed_lease: lease.epoch });
             if let Err(error) = writer.propose(command).await {
-                tracing::warn!(node = lease.node, %error, "expiry not committed; judged again");
+                tracing::warn!(node = lease.node, %error, "failed to commit a lease expiry; will re-evaluate");
             }
         }
     }
@@ -172,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn one_silent_node_expires_and_most_silent_nodes_freeze() {
+    fn expires_single_silent_node_but_freezes_on_mass_failure() {
         let now = Instant::now() + Duration::from_secs(1_000);
         let leases = [lease("a"), lease("b"), lease("c")];
         let long = Duration::from_secs(100);
@@ -187,18 +194,18 @@ mod tests {
         assert_eq!(one.expire.iter().map(|lease| lease.node.as_str()).collect::<Vec<_>>(), ["b"]);
         let most = judge(&leases, &words([1, 6, 6]), now, long);
         assert_eq!((most.expire.len(), most.frozen), (0, vec!["b".to_owned(), "c".to_owned()]));
-        // All stopped at once; their last words were spread over the time between two.
+        // All nodes stopped at once, but their last heartbeats are spread over one heartbeat interval.
         let all = judge(&leases, &words([4, 6, 5]), now, long);
         assert_eq!((all.expire.len(), all.frozen.len()), (0, 3));
-        assert_eq!(judge(&leases, &words([4, 5, 5]), now, long), Judgement::default(), "nobody's grace is over");
+        assert_eq!(judge(&leases, &words([4, 5, 5]), now, long), Judgement::default(), "no grace period has ended");
     }
 
     #[test]
-    fn a_new_leader_gives_every_node_a_fresh_grace() {
+    fn new_leader_gives_every_node_a_full_grace_period() {
         let now = Instant::now() + Duration::from_secs(1_000);
         let words = HashMap::from([("a".to_owned(), heard(60, now))]);
         assert_eq!(judge(&[lease("a")], &words, now, Duration::from_secs(4)), Judgement::default());
         assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(4)), Judgement::default());
-        assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(6)).expire.len(), 1, "never heard");
+        assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(6)).expire.len(), 1, "the node never sent a heartbeat");
     }
 }

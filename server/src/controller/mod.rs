@@ -1,6 +1,7 @@
-//! What only a leader does: turn silence into a fact (`lease`), compare the members' states (`audit`), raise the machine version
-//! (`version`), forget old events (`events`),
-//! keep the service `kubernetes` (`apiservers`).
+//! Controllers that run only on the leader.
+//!
+//! They expire node leases, check that the members' states are consistent, raise the machine version, delete old Events
+//! and maintain the `kubernetes` Service.
 
 pub mod apiservers;
 pub mod audit;

@@ -1,4 +1,4 @@
-//! Raises the machine version while this member leads: as soon as every member's program executes a newer one.
+//! Raises the machine version as soon as every member supports a newer one. Runs on the leader.
 
 use crate::machine::MACHINE_VERSION;
 use crate::machine::version::common;
@@ -8,10 +8,10 @@ use fairlead_proto::internal::v1::{SetMachineVersion, command};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Between two looks.
+/// How often to check the members' versions.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Looks while this member leads and knows more than is in force.
+/// Polls the members while this member is the leader and supports a newer machine version than the one in use.
 pub async fn run(consensus: Consensus, cancel: CancellationToken) {
     let mut tick = tokio::time::interval(LOOK_EVERY);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -21,7 +21,8 @@ pub async fn run(consensus: Consensus, cancel: CancellationToken) {
             _ = tick.tick() => {}
         }
         let state = consensus.local().state.clone();
-        // Also before there is a cluster: to found it may need a newer version than the first.
+        // This also runs before the cluster is initialized, because initialization may need a newer version than the
+        // first.
         if !consensus.is_leader() || state.machine_version() >= MACHINE_VERSION {
             continue;
         }
@@ -32,14 +33,14 @@ pub async fn run(consensus: Consensus, cancel: CancellationToken) {
         });
         let answers = futures::future::join_all(asked).await;
         let Some(version) = common(answers.into_iter().chain([Some(MACHINE_VERSION)])) else {
-            continue; // One that is away may be of an older version.
+            continue; // An unreachable member may be running an older version.
         };
         if version <= state.machine_version() {
             continue;
         }
         match consensus.propose(stamp(command::Kind::SetMachineVersion(SetMachineVersion { version }), None)).await {
-            Ok(_) => tracing::info!(version, "every member executes it: the machine version rises"),
-            Err(error) => tracing::warn!(%error, version, "the machine version is not raised yet"),
+            Ok(_) => tracing::info!(version, "raised the machine version because every member supports it"),
+            Err(error) => tracing::warn!(%error, version, "failed to raise the machine version; will retry"),
         }
     }
 }

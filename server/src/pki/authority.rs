@@ -1,5 +1,8 @@
-//! Making authorities and signing certificates. The caller says what a certificate says; of a request only the key
-//! counts, and of a server's the names and addresses. No IO; keys are random, the time is an argument.
+//! Creates CAs and signs certificates.
+//!
+//! The caller decides what a certificate contains. Only the public key is taken from a certificate signing request
+//! (CSR), plus the DNS names and IP addresses for a server. This module performs no IO: keys are random and the time is
+//! a parameter.
 
 use crate::pki::identity::{MEMBER_PREFIX, MEMBERS, NODE_PREFIX, NODES};
 use fairlead_proto::internal::v1::Authority;
@@ -11,30 +14,30 @@ use rcgen::{
 use std::time::Duration;
 use time::OffsetDateTime;
 
-/// An authority's life.
+/// Lifetime of a CA certificate.
 const AUTHORITY_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// Generations of an authority that are trusted at a time. Who knows only the oldest follows a certificate's way through all
-/// of them, and rustls goes six steps at most.
+/// Maximum number of generations of a CA that are trusted at once. A client that trusts only the oldest must follow the
+/// cross-certificates through all of them, and rustls allows at most six intermediates.
 pub const GENERATIONS: usize = 6;
-/// Clocks of hosts differ: a certificate is good from before it was made.
+/// How far certificates are backdated, to tolerate clock skew between hosts.
 const EARLIER: Duration = Duration::from_secs(300);
-/// Names and addresses in one certificate.
+/// Maximum number of DNS names and IP addresses that a CSR may request.
 const MAX_NAMES: usize = 64;
 
-/// What an authority is for.
+/// Which of the cluster's two CAs is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
-    /// Members among themselves.
+    /// The CA for traffic between members.
     Peer,
-    /// Servers, nodes and users.
+    /// The CA for the client-facing ports, nodes and users.
     Client,
 }
 
 impl Purpose {
-    /// Both.
+    /// Both purposes.
     pub const ALL: [Self; 2] = [Self::Peer, Self::Client];
 
-    /// As it is stored and typed.
+    /// Returns the name used in storage and on the command line.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -43,53 +46,53 @@ impl Purpose {
         }
     }
 
-    /// By its name.
+    /// Returns the purpose called `name`, if there is one.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.name() == name)
     }
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
-    /// A server towards clients; names and addresses come from its request.
+    /// A server's client-facing ports, by member name. The DNS names and IP addresses come from the CSR.
     Server(String),
-    /// A member towards members.
+    /// A server's peer connections, by member name.
     Peer(String),
-    /// A node.
+    /// A node, by name.
     Node(String),
     /// A user and its groups.
     User(String, Vec<String>),
 }
 
-/// Why nothing is signed.
+/// Why a certificate could not be signed.
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
-    /// The request.
-    #[error("the certificate request can't be used: {0}")]
+    /// The CSR is invalid.
+    #[error("invalid certificate signing request: {0}")]
     Request(String),
-    /// The authority itself.
-    #[error("the {0} authority can't sign: {1}")]
+    /// The named CA is missing or unusable.
+    #[error("failed to sign with the {0} CA: {1}")]
     Authority(&'static str, String),
 }
 
-/// Name by which members know a member's certificate.
+/// Returns the DNS name in a member's peer certificate, which other members verify.
 #[must_use]
 pub fn peer_name(member: &str) -> String {
     format!("{member}.member.fairlead.internal")
 }
 
-/// A new authority, with the one before it if there is one.
+/// Creates a CA. If `previous` is given, the new CA is its next generation and is cross-signed by it.
 ///
 /// # Errors
-/// [`SignError::Authority`].
+/// Returns [`SignError::Authority`] if generating the key or signing fails.
 pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64) -> Result<Authority, SignError> {
     let failed = |error: rcgen::Error| SignError::Authority(purpose.name(), error.to_string());
     let generation = previous.map_or(1, |previous| previous.generation + 1);
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
     let mut params = CertificateParams::default();
-    // Of its own: two clusters' authorities must not be taken for one another by their names.
+    // A random suffix keeps the CAs of different clusters from having the same name.
     let own = uuid::Uuid::new_v4().simple().to_string();
     params.distinguished_name = name(&format!("Fairlead {} CA {generation} {}", purpose.name(), &own[..8]), &[]);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -111,17 +114,19 @@ pub fn new_authority(purpose: Purpose, previous: Option<&Authority>, now_ms: u64
     })
 }
 
-/// Certificates of all generations, as those trust who ask now.
+/// Returns the PEM bundle of all given generations, for use as trust roots.
 #[must_use]
 pub fn bundle(authorities: &[Authority]) -> String {
     authorities.iter().map(|authority| authority.certificate_pem.as_str()).collect()
 }
 
-/// Signs a request by the newest of a purpose's authorities (they come in the order of their generations). The answer is
-/// the chain: the certificate, what leads to older generations, and the authorities themselves.
+/// Signs the CSR `request` with the newest of `authorities`, which must be ordered oldest first.
+///
+/// Returns a PEM chain: the certificate, the cross-certificates that lead to older generations, and the CA
+/// certificates.
 ///
 /// # Errors
-/// [`SignError`].
+/// See [`SignError`].
 pub fn sign(
     authorities: &[Authority],
     subject: &Subject,
@@ -130,7 +135,7 @@ pub fn sign(
 ) -> Result<String, SignError> {
     let purpose = if matches!(subject, Subject::Peer(_)) { Purpose::Peer } else { Purpose::Client };
     let refuse = |why: &str| SignError::Request(why.to_owned());
-    let newest = authorities.last().ok_or_else(|| SignError::Authority(purpose.name(), "there is none".into()))?;
+    let newest = authorities.last().ok_or_else(|| SignError::Authority(purpose.name(), "it does not exist".into()))?;
     let asked = CertificateSigningRequestParams::from_pem(request).map_err(|error| refuse(&error.to_string()))?;
     let mut params = CertificateParams::default();
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -138,11 +143,11 @@ pub fn sign(
     params.use_authority_key_identifier_extension = true;
     let now = at(now_ms).map_err(|why| refuse(&why))?;
     (params.not_before, params.not_after) = (now - EARLIER, now + life);
-    let dns = |name: &str| name.try_into().map(SanType::DnsName).map_err(|_| refuse(&format!("{name:?} is no name")));
+    let dns = |name: &str| name.try_into().map(SanType::DnsName).map_err(|_| refuse(&format!("{name:?} is not a valid DNS name")));
     match subject {
         Subject::Server(member) => {
             if asked.params.subject_alt_names.len() > MAX_NAMES {
-                return Err(refuse("it asks for too many names"));
+                return Err(refuse("it lists too many DNS names and IP addresses"));
             }
             let allowed = |name: &SanType| match name {
                 SanType::DnsName(name) => !name.as_str().ends_with(".fairlead.internal"),
@@ -180,7 +185,7 @@ fn issuer(purpose: Purpose, authority: &Authority) -> Result<Issuer<'static, Key
 fn name(common: &str, organisations: &[&str]) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     name.push(DnType::CommonName, common);
-    // rcgen writes one value of a kind.
+    // rcgen stores only one value per attribute type, so join the groups with commas.
     if !organisations.is_empty() {
         name.push(DnType::OrganizationName, organisations.join(","));
     }
@@ -189,7 +194,7 @@ fn name(common: &str, organisations: &[&str]) -> DistinguishedName {
 
 fn at(ms: u64) -> Result<OffsetDateTime, String> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the clock of this host is wrong".to_owned())
+    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the system clock is out of range; check this host's time".to_owned())
 }
 
 #[cfg(test)]
@@ -200,7 +205,7 @@ mod tests {
     use rustls::server::WebPkiClientVerifier;
 
     #[test]
-    fn who_knows_the_oldest_generation_trusts_what_the_newest_signs() {
+    fn oldest_generation_verifies_certificate_from_newest() {
         let (now_ms, life) = (1_800_000_000_000, Duration::from_secs(3600));
         let mut authorities = vec![new_authority(Purpose::Client, None, now_ms).unwrap()];
         while authorities.len() < GENERATIONS {

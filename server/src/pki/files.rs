@@ -1,6 +1,7 @@
-//! What a member holds of certificates, as files of `pki` in its data directory, readable by their owner only.
+//! A member's certificate files, stored under `pki` in its data directory and readable only by their owner.
 //!
-//! A certificate and its key are one file, so that no crash parts them; each is written whole or not at all.
+//! A certificate and its key share one file, so that a crash cannot leave them mismatched. Every file is written
+//! atomically.
 
 use crate::pki::Purpose;
 use fairlead_proto::internal::v1::Authority;
@@ -10,38 +11,38 @@ use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Largest file read, bytes.
+/// Maximum number of bytes read from a file.
 const MOST: u64 = 1024 * 1024;
 
-/// The folder.
+/// A member's `pki` directory.
 #[derive(Clone, Debug)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Of a data directory; made if need be.
+    /// Opens the `pki` directory in `data_dir`, creating it if necessary, and restricts `data_dir` to its owner.
     ///
     /// # Errors
-    /// It can't be made; with its path.
+    /// Fails if the directory cannot be created or the permissions cannot be set. The error includes the path.
     pub fn of(data_dir: &Path) -> io::Result<Self> {
         let folder = Self(data_dir.join("pki"));
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder.authorities());
         made.map_err(|error| named(&folder.0, &error))?;
-        // The database beside it holds the authorities' keys.
+        // The database in the data directory contains the CA keys.
         let private = std::fs::Permissions::from_mode(0o700);
         std::fs::set_permissions(data_dir, private).map_err(|error| named(data_dir, &error))?;
         Ok(folder)
     }
 
-    /// Where authorities are put for members to start with, and kept until the cluster has them.
+    /// Returns the directory for the bootstrap CAs, which stay there until the replicated state contains them.
     #[must_use]
     pub fn authorities(&self) -> PathBuf {
         self.0.join("ca")
     }
 
-    /// A purpose's credentials; `None` = there are none yet.
+    /// Loads the credentials for `purpose`, or returns `None` if there are none yet.
     ///
     /// # Errors
-    /// What can't be read.
+    /// Fails if a file cannot be read.
     pub fn credentials(&self, purpose: Purpose) -> io::Result<Option<Credentials>> {
         let (Some(own), Some(ca)) = (read(&self.own(purpose))?, read(&self.trusted(purpose))?) else {
             return Ok(None);
@@ -49,10 +50,10 @@ impl Folder {
         Ok(Some(Credentials { ca, certificate: own.clone(), key: own }))
     }
 
-    /// Keeps a purpose's credentials.
+    /// Saves the credentials for `purpose`.
     ///
     /// # Errors
-    /// What can't be written.
+    /// Fails if a file cannot be written.
     pub fn keep(&self, purpose: Purpose, credentials: &Credentials) -> io::Result<()> {
         write_private(&self.trusted(purpose), &credentials.ca)?;
         let whole = if credentials.certificate == credentials.key {
@@ -63,16 +64,16 @@ impl Folder {
         write_private(&self.own(purpose), &whole)
     }
 
-    /// An authority that was put there; `None` = none.
+    /// Loads the bootstrap CA for `purpose`, or returns `None` if there is none.
     ///
     /// # Errors
-    /// It can't be read, or is not whole.
+    /// Fails if the file cannot be read or has no private key.
     pub fn authority(&self, purpose: Purpose) -> io::Result<Option<Authority>> {
         let path = self.authorities().join(format!("{}.pem", purpose.name()));
         let Some(text) = read(&path)? else { return Ok(None) };
         let at = text.find("-----BEGIN PRIVATE KEY-----");
         let (certificate, key) = at.map(|at| text.split_at(at)).ok_or_else(|| {
-            io::Error::new(ErrorKind::InvalidData, format!("{}: there is no private key in it", path.display()))
+            io::Error::new(ErrorKind::InvalidData, format!("{}: the CA file contains no private key", path.display()))
         })?;
         Ok(Some(Authority {
             purpose: purpose.name().to_owned(),
@@ -83,19 +84,19 @@ impl Folder {
         }))
     }
 
-    /// Puts an authority there.
+    /// Saves a bootstrap CA.
     ///
     /// # Errors
-    /// What can't be written.
+    /// Fails if the file cannot be written.
     pub fn put_authority(&self, authority: &Authority) -> io::Result<()> {
         let path = self.authorities().join(format!("{}.pem", authority.purpose));
         write_private(&path, &format!("{}{}", authority.certificate_pem, authority.key_pem))
     }
 
-    /// Removes the authorities, once the cluster has them.
+    /// Removes the bootstrap CAs. Called once the replicated state contains them.
     ///
     /// # Errors
-    /// They can't be removed.
+    /// Fails if a file cannot be removed.
     pub fn drop_authorities(&self) -> io::Result<()> {
         for purpose in Purpose::ALL {
             match std::fs::remove_file(self.authorities().join(format!("{}.pem", purpose.name()))) {

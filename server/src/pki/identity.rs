@@ -1,29 +1,29 @@
-//! Who somebody is, by the certificate or the token that it showed. Pure.
+//! The identity of a caller, derived from its client certificate or bearer token. Performs no IO.
 
 use rustls::pki_types::CertificateDer;
 use std::fmt;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Names of nodes in certificates begin so (as in Kubernetes).
+/// Prefix of the common name in node certificates, as in Kubernetes.
 pub const NODE_PREFIX: &str = "system:node:";
-/// Names of members.
+/// Prefix of the common name in member certificates.
 pub const MEMBER_PREFIX: &str = "system:member:";
-/// Group of all nodes.
+/// The group of all nodes.
 pub const NODES: &str = "system:nodes";
-/// Group of all members.
+/// The group of all members.
 pub const MEMBERS: &str = "system:members";
-/// Group whose users may do everything.
+/// The built-in group whose users have full access.
 pub const ADMINS: &str = "fairlead:admins";
-/// No user or group is called so by itself.
+/// Prefixes that user-chosen user and group names must not have.
 pub const RESERVED: [&str; 2] = ["system:", "fairlead:"];
 
-/// Who calls.
+/// The identity of a caller.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Identity {
-    /// It showed nothing.
+    /// The caller presented no credentials.
     #[default]
     Anonymous,
-    /// The server speaks plaintext: whoever reaches it may do everything.
+    /// The server runs without TLS, so every caller has full access.
     Unsecured,
     /// A server of the cluster.
     Member(String),
@@ -31,29 +31,32 @@ pub enum Identity {
     Node(String),
     /// A person or program.
     User {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// Its groups.
+        /// The user's groups.
         groups: Vec<String>,
-        /// How it proved that.
+        /// How the user authenticated.
         proof: Proof,
     },
 }
 
-/// How a user proved who it is.
+/// How a user authenticated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Proof {
-    /// By a certificate.
+    /// With a client certificate.
     #[default]
     Certificate,
-    /// By the bearer token of this id.
+    /// With the bearer token that has this ID.
     Token(String),
-    /// By the word of this one, who may do everything.
+    /// By impersonation. Holds the identity of the administrator who is impersonating the user.
     Word(String),
 }
 
 impl Identity {
-    /// By a verified certificate: its common name, and its organisations (also joined by commas) as groups. What can't be read is nobody.
+    /// Returns the identity in a verified certificate.
+    ///
+    /// The common name is the name, and the organizations, split at commas, are the groups. A certificate that cannot
+    /// be parsed is anonymous.
     #[must_use]
     pub fn of_certificate(certificate: &CertificateDer<'_>) -> Self {
         let Ok((_, parsed)) = X509Certificate::from_der(certificate) else {
@@ -72,13 +75,13 @@ impl Identity {
         }
     }
 
-    /// A user that showed a certificate.
+    /// Creates a user that authenticated with a certificate.
     #[must_use]
     pub fn user(name: &str, groups: Vec<String>) -> Self {
         Self::User { name: name.to_owned(), groups, proof: Proof::Certificate }
     }
 
-    /// The id of the token that it showed, if it did.
+    /// Returns the ID of the caller's bearer token, if it used one.
     #[must_use]
     pub fn token(&self) -> Option<&str> {
         match self {
@@ -87,7 +90,8 @@ impl Identity {
         }
     }
 
-    /// How it proved who it is: "certificate", "token ID" or "none".
+    /// Describes the authentication method: `certificate`, `token ID`, `word of ADMIN` for impersonation, or `none`.
+    /// The audit log records these values.
     #[must_use]
     pub fn authentication(&self) -> String {
         match self {
@@ -98,7 +102,8 @@ impl Identity {
         }
     }
 
-    /// The same, however it proved that.
+    /// Returns this identity with the authentication method normalized, so that a user compares equal however it
+    /// authenticated.
     #[must_use]
     pub fn person(&self) -> Self {
         match self {
@@ -107,7 +112,7 @@ impl Identity {
         }
     }
 
-    /// What Kubernetes calls it: a user's bare name.
+    /// Returns the Kubernetes user name, which for a user has no `user:` prefix.
     #[must_use]
     pub fn username(&self) -> String {
         match self {
@@ -116,7 +121,7 @@ impl Identity {
         }
     }
 
-    /// Its groups.
+    /// Returns the user's groups. Other identities have none.
     #[must_use]
     pub fn groups(&self) -> &[String] {
         match self {
@@ -126,7 +131,7 @@ impl Identity {
     }
 }
 
-/// The name of who signed a certificate.
+/// Returns the issuer name of `certificate`, or an empty string if it cannot be parsed.
 #[must_use]
 pub fn issuer(certificate: &CertificateDer<'_>) -> String {
     X509Certificate::from_der(certificate).map(|(_, parsed)| parsed.issuer().to_string()).unwrap_or_default()
@@ -144,13 +149,14 @@ impl fmt::Display for Identity {
     }
 }
 
-/// What is wrong with a user's or group's name, if anything: it is part of stored keys and of certificates.
+/// Returns why a user or group name is invalid, or `None` if it is valid. Names are restricted because they appear in
+/// storage keys and certificates.
 #[must_use]
 pub fn bad_name(name: &str) -> Option<&'static str> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@+".contains(&byte);
     match name {
         _ if name.is_empty() || name.len() > 64 => Some("must have 1 to 64 characters"),
-        _ if !name.bytes().all(allowed) => Some("may hold letters, digits and - _ . @ + only"),
+        _ if !name.bytes().all(allowed) => Some("may contain only letters, digits and - _ . @ +"),
         _ => None,
     }
 }

@@ -1,8 +1,10 @@
-//! A member's certificates: where they come from at a start, and how they are kept fresh while it runs.
+//! Loads a member's certificates at startup and renews them while it runs.
 //!
-//! At a start: the files of before; else authorities that were put into `pki/ca`, or are made there for a cluster of one;
-//! else a join token. Later: the authorities of the state sign anew at two thirds of a certificate's life, and whenever
-//! they change. New connections use what is newest; open ones go on.
+//! At startup, the member uses its existing certificate files. Without them, it signs new ones with the CAs in
+//! `pki/ca`, which a single-member cluster generates itself, or enrolls with a join token.
+//!
+//! A certificate is renewed with the CAs in the replicated state after two thirds of its lifetime, and whenever the CAs
+//! change. New connections use the newest certificate; open connections are unaffected.
 
 use crate::machine::State;
 use crate::machine::access::AUTHORITIES;
@@ -23,62 +25,65 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Life of an administrator's certificate that is made with the authorities.
+/// Lifetime of the administrator certificate in `admin.yaml`.
 const ADMIN_LIFE: Duration = Duration::from_secs(365 * 86_400);
-/// Between two looks at the certificates, at most.
+/// Maximum interval between certificate checks.
 const LOOK: Duration = Duration::from_secs(600);
 
-/// What a member is told about its certificates.
+/// A member's certificate settings.
 #[derive(Clone, Debug)]
 pub struct PkiConfig {
-    /// The member.
+    /// The member's name.
     pub name: String,
-    /// Its data directory.
+    /// The member's data directory.
     pub data_dir: PathBuf,
-    /// Names and addresses at which clients find it.
+    /// The DNS names and IP addresses at which clients reach the member.
     pub names: Vec<String>,
-    /// Life of the certificates that it signs for members and nodes.
+    /// Lifetime of the certificates that this member signs for members and nodes.
     pub life: Duration,
-    /// The cluster begins with this member alone: it may make the authorities.
+    /// Whether this member founds the cluster alone, and may therefore generate the CAs.
     pub alone: bool,
-    /// Where the administrator's first configuration points, host:port.
+    /// The `host:port` written to the initial `admin.yaml`.
     pub grpc_address: String,
 }
 
-/// Why a member has no certificates.
+/// Why a member could not load or create its certificates.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// Files.
-    #[error("certificates: {0}")]
+    /// A certificate file could not be read or written.
+    #[error("failed to access the certificate files: {0}")]
     Files(#[from] std::io::Error),
-    /// Signing.
+    /// Signing failed.
     #[error(transparent)]
     Sign(#[from] SignError),
-    /// Using.
-    #[error("certificates: {0}")]
+    /// A certificate or key could not be used for TLS.
+    #[error("failed to set up TLS: {0}")]
     Tls(#[from] TlsError),
-    /// There is nothing to start from.
+    /// There are neither certificates nor CAs to sign them. Holds the directory where the CAs are expected.
     #[error(
-        "this member has no certificates, and a cluster of several founders can't make its authorities by itself: make them once by `fairlead cert init DIR` and put DIR's ca/ into {0} of each founder; or start one member alone and let the others --join it with a token; or say --insecure"
+        "this member has no certificates, and it cannot generate the CAs because the cluster has several \
+             initial members. Either run `fairlead cert init DIR` once and copy the files in DIR/ca to {0} on \
+             every initial member, or start one member alone and have the others --join it with a token, or pass \
+             --insecure to run without TLS"
     )]
     Nothing(String),
 }
 
-/// A member's certificates.
+/// A member's certificates and the TLS configurations built from them.
 pub struct Keeper {
     config: PkiConfig,
     folder: Folder,
     held: Mutex<[Credentials; 2]>,
     faces: [RwLock<Arc<ServerConfig>>; 2],
-    /// Towards other members.
+    /// The transport for connections to other members.
     pub peers: Transport,
 }
 
 impl Keeper {
-    /// With the certificates of before, or from authorities at hand.
+    /// Loads the existing certificates, or signs new ones with the bootstrap CAs.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// See [`PkiError`].
     pub fn open(config: PkiConfig) -> Result<Self, PkiError> {
         let folder = Folder::of(&config.data_dir)?;
         let mut held = [folder.credentials(Purpose::Peer)?, folder.credentials(Purpose::Client)?];
@@ -98,10 +103,10 @@ impl Keeper {
         Self::holding(config, folder, [peer, client])
     }
 
-    /// With certificates that others signed: a member that joins.
+    /// Saves and uses the certificates that a joining member received from the cluster.
     ///
     /// # Errors
-    /// [`PkiError`].
+    /// See [`PkiError`].
     pub fn joined(config: PkiConfig, held: [Credentials; 2]) -> Result<Self, PkiError> {
         let folder = Folder::of(&config.data_dir)?;
         for (purpose, credentials) in Purpose::ALL.into_iter().zip(&held) {
@@ -110,10 +115,10 @@ impl Keeper {
         Self::holding(config, folder, held)
     }
 
-    /// Whether a data directory has certificates, or authorities to make them.
+    /// Returns whether `data_dir` contains certificates, or bootstrap CAs to sign them with.
     ///
     /// # Errors
-    /// Files'.
+    /// Fails if the files cannot be accessed.
     pub fn is_there(data_dir: &Path) -> Result<bool, PkiError> {
         let folder = Folder::of(data_dir)?;
         Ok(folder.credentials(Purpose::Peer)?.is_some() || folder.authority(Purpose::Peer)?.is_some())
@@ -128,7 +133,7 @@ impl Keeper {
         Ok(Self { config, folder, held: Mutex::new(held), faces, peers })
     }
 
-    /// How the listener of a purpose speaks.
+    /// Returns the TLS settings for the listener of `purpose`. They always use the newest certificate.
     #[must_use]
     pub fn security(self: &Arc<Self>, purpose: Purpose) -> Security {
         let keeper = self.clone();
@@ -137,19 +142,19 @@ impl Keeper {
         }))
     }
 
-    /// Own certificates of the moment, with what leads to an authority.
+    /// Returns the current key, certificate chain and trust roots for `purpose`.
     #[must_use]
     pub fn credentials(&self, purpose: Purpose) -> Credentials {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)].clone()
     }
 
-    /// Keeps the certificates fresh, and hands authorities at hand over to the cluster.
+    /// Renews the certificates as needed, and stores the bootstrap CAs in the replicated state.
     pub async fn run(self: Arc<Self>, consensus: Consensus, writer: Writer, cancel: CancellationToken) {
         let mut states = consensus.subscribe();
         loop {
             let state = states.borrow_and_update().state.clone();
             if let Err(error) = self.look(&state, &consensus, &writer).await {
-                tracing::error!(%error, "this member's certificates can't be kept fresh");
+                tracing::error!(%error, "failed to renew this member's certificates");
             }
             let known = fingerprint(&state);
             let changed = states.wait_for(|snapshot| fingerprint(&snapshot.state) != known);
@@ -174,14 +179,14 @@ impl Keeper {
                     let record = Some(AccessRecord { kind: Some(access_record::Kind::Authority(authority)) });
                     let put = command::Kind::PutAccess(PutAccess { record, create: true });
                     if let Err(error) = writer.propose(put).await {
-                        tracing::debug!(%error, "the authority is not with the cluster yet");
+                        tracing::debug!(%error, "failed to store the bootstrap CA in the cluster; will retry");
                     }
                 }
                 continue;
             }
             let is_new = self.freshen(purpose, &authorities)?;
             if purpose == Purpose::Client {
-                // One that was just restored knows no members yet, itself among them.
+                // A member that was just restored has no members in its state, not even itself.
                 let own = std::iter::once(self.config.grpc_address.clone());
                 let others = state.members().map(|member| member.grpc_address.clone());
                 let servers: BTreeSet<String> = own.chain(others).filter(|address| !address.is_empty()).collect();
@@ -198,7 +203,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Signs this member's certificate anew, if it is time or the authorities changed; says whether it did.
+    /// Renews this member's certificate if it is due or the CAs have changed. Returns whether it was renewed.
     fn freshen(&self, purpose: Purpose, authorities: &[Authority]) -> Result<bool, PkiError> {
         let held = self.credentials(purpose);
         if held.ca == authority::bundle(authorities)
@@ -214,7 +219,7 @@ impl Keeper {
             self.peers.renew(tls::client_config(&fresh)?);
         }
         self.held.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)] = fresh;
-        tracing::info!(purpose = purpose.name(), "this member's certificate is new");
+        tracing::info!(purpose = purpose.name(), "renewed this member's certificate");
         Ok(true)
     }
 
@@ -222,14 +227,14 @@ impl Keeper {
         (self.config.life / 12).clamp(Duration::from_secs(1), LOOK)
     }
 
-    /// Life of the certificates that this member signs for members and nodes.
+    /// Returns the lifetime of the certificates that this member signs for members and nodes.
     #[must_use]
     pub fn life(&self) -> Duration {
         self.config.life
     }
 }
 
-/// A purpose's authorities in the state, oldest generation first.
+/// Returns the stored CAs for `purpose`, oldest generation first.
 #[must_use]
 pub fn authorities(state: &State, purpose: Purpose) -> Vec<Authority> {
     let records = state.access(&format!("{AUTHORITIES}{}/", purpose.name()));
@@ -240,6 +245,7 @@ pub fn authorities(state: &State, purpose: Purpose) -> Vec<Authority> {
     records.filter_map(|(_, record)| authority(record)).collect()
 }
 
+/// Returns a value that changes when the cluster is initialized or its CAs change.
 fn fingerprint(state: &State) -> (bool, Vec<String>) {
     let keys = state.access(AUTHORITIES).map(|(key, _)| key.clone()).collect();
     (state.settings().cluster_id.is_empty(), keys)
@@ -252,7 +258,7 @@ fn index(purpose: Purpose) -> usize {
     }
 }
 
-/// The authority to start with: one that was put there, or a new one if the cluster begins with this member.
+/// Returns the bootstrap CA from `dir`, or generates one if this member founds the cluster alone.
 fn founding(folder: &Folder, purpose: Purpose, config: &PkiConfig) -> Result<Authority, PkiError> {
     if let Some(authority) = folder.authority(purpose)? {
         return Ok(authority);
@@ -265,7 +271,7 @@ fn founding(folder: &Folder, purpose: Purpose, config: &PkiConfig) -> Result<Aut
     Ok(made)
 }
 
-/// This member's own certificate.
+/// Generates a key and signs this member's own certificate.
 fn own(config: &PkiConfig, purpose: Purpose, authorities: &[Authority]) -> Result<Credentials, PkiError> {
     let (subject, names) = match purpose {
         Purpose::Peer => (Subject::Peer(config.name.clone()), Vec::new()),
@@ -276,7 +282,8 @@ fn own(config: &PkiConfig, purpose: Purpose, authorities: &[Authority]) -> Resul
     Ok(Credentials { ca: authority::bundle(authorities), certificate, key })
 }
 
-/// How a listener speaks: members only on the members' port; elsewhere a certificate may be missing, but not be wrong.
+/// Builds a listener's TLS configuration. The peer port requires a certificate from the peer CA. On other ports a
+/// client certificate is optional, but must be valid if presented.
 fn face(purpose: Purpose, credentials: &Credentials) -> Result<ServerConfig, TlsError> {
     let verifier = WebPkiClientVerifier::builder_with_provider(tls::roots(&credentials.ca)?, tls::provider());
     let verifier = match purpose {
@@ -293,8 +300,8 @@ fn face(purpose: Purpose, credentials: &Credentials) -> Result<ServerConfig, Tls
     Ok(config)
 }
 
-/// An administrator's configuration: whoever may read a member's data directory has the authorities' keys, too, and must
-/// find a way in whatever became of other certificates.
+/// Writes `admin.yaml`, which gives access even if all other certificates are lost. It grants nothing new: anyone who
+/// can read the data directory already has the CA keys.
 fn write_admin(config: &PkiConfig, authorities: &[Authority], servers: &[String]) -> Result<(), PkiError> {
     let text = admin_config(authorities, servers)?;
     Ok(tls::write_private(&admin_file(config), &text)?)
@@ -304,10 +311,10 @@ fn admin_file(config: &PkiConfig) -> PathBuf {
     config.data_dir.join("admin.yaml")
 }
 
-/// A client configuration of a new administrator (JSON, which is YAML).
+/// Issues an administrator certificate and returns a client configuration for it, as JSON (which is valid YAML).
 ///
 /// # Errors
-/// [`PkiError`].
+/// See [`PkiError`].
 pub fn admin_config(authorities: &[Authority], servers: &[String]) -> Result<String, PkiError> {
     let (key, request) = tls::certificate_request(&[])?;
     let subject = Subject::User("admin".into(), vec![ADMINS.into()]);
@@ -316,7 +323,7 @@ pub fn admin_config(authorities: &[Authority], servers: &[String]) -> Result<Str
     Ok(client_config(("fairlead", "admin"), servers, &credentials))
 }
 
-/// A client configuration with one context, in kubeconfig's shape.
+/// Renders a kubeconfig-shaped client configuration with one context.
 #[must_use]
 pub fn client_config((cluster, user): (&str, &str), servers: &[String], credentials: &Credentials) -> String {
     let urls: Vec<String> = servers.iter().map(|server| format!("https://{server}")).collect();
@@ -338,15 +345,15 @@ fn base64(pem: &str) -> String {
     data_encoding::BASE64.encode(pem.as_bytes())
 }
 
-/// Makes both authorities and an administrator's configuration in an empty folder, for several founders.
+/// Generates both CAs and an administrator's client configuration in `dir`, for a cluster with several initial members.
 ///
 /// # Errors
-/// [`PkiError`]; also if something is there already.
+/// See [`PkiError`]. Also fails if the `ca` subdirectory is not empty.
 pub fn init(folder: &Path, servers: &[String]) -> Result<(), PkiError> {
     let ca = folder.join("ca");
     std::fs::create_dir_all(&ca)?;
     if std::fs::read_dir(&ca)?.next().is_some() {
-        let why = format!("{} is not empty: authorities are made once", ca.display());
+        let why = format!("{} is not empty; refusing to overwrite existing CAs, so use them or choose another directory", ca.display());
         return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, why).into());
     }
     for purpose in Purpose::ALL {

@@ -1,7 +1,7 @@
-//! A listener's connections: plain, or through TLS with the certificates of the moment, each with who is at its end.
+//! Accepts plaintext or TLS connections and identifies the caller of each. TLS handshakes use the current certificates.
 //!
-//! Handshakes go on beside each other and are bounded in number and time. Where there are as many as that, the oldest makes room:
-//! nobody who connects and says nothing holds up anybody else.
+//! Handshakes run concurrently and are limited in number and duration. At the limit, the oldest is evicted, so clients
+//! that connect and send nothing cannot block others.
 
 use crate::pki::Identity;
 use crate::pki::identity::issuer;
@@ -21,26 +21,26 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Time for one TLS handshake.
+/// Timeout for a TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// Handshakes under way at once.
+/// Maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 256;
-/// Connections of one listener at once; more are hung up on.
+/// Maximum number of connections per listener. Further connections are closed immediately.
 const MAX_CONNECTIONS: usize = 16_384;
-/// Connections made that nobody has taken yet.
+/// Maximum number of established connections queued for the server.
 const READY: usize = 64;
-/// Between two failed handshakes that are shown.
+/// Minimum interval between handshake failures logged at info level.
 const SHOWN_EVERY: Duration = Duration::from_secs(60);
-/// Pause after an accept that failed: most often there are no file descriptors left.
+/// Delay after a failed accept, which usually means that the process is out of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How a listener speaks.
+/// Whether a listener uses TLS.
 #[derive(Clone, Default)]
 pub enum Security {
-    /// Plaintext: everybody may do everything.
+    /// Plaintext. Every caller has full access.
     #[default]
     Plain,
-    /// TLS, with the configuration of the moment.
+    /// TLS. The function returns the current configuration.
     Tls(Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>),
 }
 
@@ -50,18 +50,18 @@ impl std::fmt::Debug for Security {
     }
 }
 
-/// Who is at the other end.
+/// The remote end of a connection.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// By its certificate.
+    /// The caller's identity, from its client certificate.
     pub identity: Identity,
-    /// Who signed a user's certificate.
+    /// The issuer of the certificate, if the caller is a user.
     pub issuer: Option<Arc<str>>,
-    /// Its address.
+    /// The caller's address.
     pub remote: Option<SocketAddr>,
 }
 
-/// One connection.
+/// An accepted connection.
 pub struct Connection {
     stream: Stream,
     caller: Caller,
@@ -74,19 +74,19 @@ enum Stream {
     Simulated(Box<dyn Duplex>),
 }
 
-/// A port that is listened on.
+/// A listening socket.
 pub enum Port {
-    /// The system's.
+    /// A real TCP socket.
     Tcp(TcpListener),
-    /// A simulation's.
+    /// A socket on a simulated network.
     Simulated(Box<dyn simulation::Port>),
 }
 
 impl Port {
-    /// Listens on a port.
+    /// Listens on `address`, using the simulated network if there is one.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the address cannot be bound.
     pub async fn open(address: SocketAddr) -> io::Result<Self> {
         match simulation::network() {
             None => TcpListener::bind(address).await.map(Self::Tcp),
@@ -94,10 +94,10 @@ impl Port {
         }
     }
 
-    /// Where it is.
+    /// Returns the bound address.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the operating system cannot report it.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
@@ -117,7 +117,7 @@ impl Port {
     }
 }
 
-/// A listener's connections, as they become ready.
+/// Spawns an accept loop and returns the stream of established connections.
 #[must_use]
 pub fn connections(listener: Port, security: Security) -> ReceiverStream<Connection> {
     let (ready, taken) = mpsc::channel(READY);
@@ -127,7 +127,7 @@ pub fn connections(listener: Port, security: Security) -> ReceiverStream<Connect
 
 async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connection>) {
     let handshakes = Seats::new(MAX_HANDSHAKES);
-    let open = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let connection_limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -136,31 +136,31 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
         let (stream, remote) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "a connection can't be accepted");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
         };
-        let Ok(open) = open.clone().try_acquire_owned() else {
-            tracing::warn!(%remote, "too many connections: hung up");
+        let Ok(permit) = connection_limit.clone().try_acquire_owned() else {
+            tracing::warn!(%remote, "closed a new connection because the connection limit is reached");
             metrics::counter!("fairlead_api_refused_connections_total").increment(1);
             continue;
         };
         let Security::Tls(config) = &security else {
             let caller = Caller { identity: Identity::Unsecured, issuer: None, remote: Some(remote) };
-            if ready.send(Connection { stream, caller, _open: open }).await.is_err() {
+            if ready.send(Connection { stream, caller, _open: permit }).await.is_err() {
                 return;
             }
             continue;
         };
-        let Stream::Plain(tcp) = stream else { continue }; // Simulations have no TLS.
+        let Stream::Plain(tcp) = stream else { continue }; // Simulations do not use TLS.
         let (acceptor, ready, seat) = (TlsAcceptor::from(config()), ready.clone(), handshakes.take().await);
         tokio::spawn(async move {
             let handshake = tokio::select! {
                 handshake = tokio::time::timeout(HANDSHAKE, acceptor.accept(tcp)) => handshake,
-                () = seat.wanted.cancelled() => return strange(remote, "nothing, while many others came"),
+                () = seat.wanted.cancelled() => return strange(remote, "evicted by newer connections at the handshake limit"),
             };
-            // Whoever has shown a certificate keeps no place from others.
+            // The handshake is over, so free its slot before waiting for space in the queue.
             drop(seat);
             match handshake {
                 Ok(Ok(stream)) => {
@@ -169,31 +169,31 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
                     let is_user = matches!(identity, Identity::User { .. });
                     let issuer = shown.filter(|_| is_user).map(|shown| issuer(shown).into());
                     let caller = Caller { identity, issuer, remote: Some(remote) };
-                    let _ = ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: open }).await;
+                    let _ = ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: permit }).await;
                 }
                 Ok(Err(error)) => strange(remote, &error.to_string()),
-                Err(_) => strange(remote, "nothing within 5 s"),
+                Err(_) => strange(remote, "timed out after 5 s"),
             }
         });
     }
 }
 
-/// Counts who comes without a proper handshake: a scan, a check of the port, or a member that is set up wrongly. One a minute is
-/// shown.
+/// Counts a failed handshake, typically from a port scan, a TCP health check or a misconfigured member. Logs one per
+/// minute at info level and the rest at debug level.
 fn strange(remote: SocketAddr, why: &str) {
     static SHOWN: Mutex<Option<Instant>> = Mutex::new(None);
     metrics::counter!("fairlead_api_failed_handshakes_total").increment(1);
     let mut shown = SHOWN.lock().unwrap_or_else(PoisonError::into_inner);
     if shown.is_none_or(|shown| shown.elapsed() > SHOWN_EVERY) {
         *shown = Some(Instant::now());
-        tracing::info!(%remote, why, "refused: no TLS handshake");
+        tracing::info!(%remote, why, "TLS handshake failed");
     } else {
-        tracing::debug!(%remote, why, "refused: no TLS handshake");
+        tracing::debug!(%remote, why, "TLS handshake failed");
     }
 }
 
 impl Connection {
-    /// The TCP connection below.
+    /// Returns the underlying TCP stream, or `None` in a simulation.
     #[must_use]
     pub fn tcp(&self) -> Option<&TcpStream> {
         match &self.stream {
@@ -203,7 +203,7 @@ impl Connection {
         }
     }
 
-    /// Who is at its other end.
+    /// Returns the remote end of the connection.
     #[must_use]
     pub fn caller(&self) -> Caller {
         self.caller.clone()
@@ -266,17 +266,17 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Connections for an HTTP server.
+/// Adapts a listener's connections for an axum server.
 pub struct HttpListener {
     connections: ReceiverStream<Connection>,
     address: SocketAddr,
 }
 
 impl HttpListener {
-    /// On a listener.
+    /// Starts accepting connections on `listener`.
     ///
     /// # Errors
-    /// It has no address.
+    /// Fails if the listener's local address is unavailable.
     pub fn new(listener: Port, security: Security) -> io::Result<Self> {
         let address = listener.local_addr()?;
         Ok(Self { connections: connections(listener, security), address })

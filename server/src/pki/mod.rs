@@ -1,8 +1,9 @@
-//! Certificates: the cluster's own authorities, what a member holds of them, and how its listeners use it.
+//! The cluster's CAs, each member's certificates, and caller identities.
 //!
-//! Two authorities, so that no node's or user's certificate opens the members' port: `peer` for members among
-//! themselves, `client` for servers towards everybody else, for nodes and for users. They live in the replicated state,
-//! so that every member can sign and a backup is complete; a member's own certificates are files.
+//! There are two CAs, so that no node or user certificate is accepted on the peer port. The `peer` CA secures traffic
+//! between members. The `client` CA signs the certificates of nodes, users and the servers' client-facing ports. Both
+//! are stored in the replicated state, so every member can sign and backups are complete. A member's own certificates
+//! are files.
 
 pub mod authority;
 pub mod files;

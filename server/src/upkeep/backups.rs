@@ -1,7 +1,7 @@
-//! Backups by the clock: the whole state as a file, now and then, in a folder of the member that was told so; the oldest
-//! beyond a number go.
+//! Scheduled backups. A member with a backup directory periodically writes the whole state to a file there, and deletes
+//! the oldest files beyond the retention count.
 //!
-//! INVARIANT: a file that has its name is whole and synced, and only files of this very member and cluster are removed.
+//! Invariant: a file with its final name is complete and synced, and only files of this member and cluster are deleted.
 
 use crate::controller::lease::Alarms;
 use crate::raft::Consensus;
@@ -16,29 +16,29 @@ use tokio_util::sync::CancellationToken;
 
 const SUFFIX: &str = ".snapshot";
 const ASIDE: &str = ".partial";
-/// Between two looks whether one is due, at most and at least.
+/// The maximum and minimum interval between checks for whether a backup is due.
 const LOOK: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
-/// Time for a quorum to confirm that the state is the newest.
+/// Timeout for the linearizable read that confirms that the state is current.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(5);
 
-/// When and where.
+/// When and where to write backups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// Folder, made if it isn't there.
+    /// The backup directory. Created if it does not exist.
     pub folder: PathBuf,
-    /// Between two backups.
+    /// The interval between backups.
     pub every: Duration,
-    /// Newest ones kept; at least one is.
+    /// How many of the newest backups to keep. At least one is always kept.
     pub keep: usize,
 }
 
-/// Whose backups these are.
+/// Generates and parses the backup file names of one member of one cluster.
 struct Owner {
-    /// What its files' names begin with.
+    /// The prefix of the file names.
     prefix: String,
 }
 
-/// A backup in the folder. Ordered by time, as its name is.
+/// A backup file. Sorts by name, and therefore by time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Kept {
     name: String,
@@ -50,12 +50,12 @@ impl Owner {
         Self { prefix: format!("fairlead-{cluster}-{member}-") }
     }
 
-    /// The name of a backup: its time, to the second, and its revision.
+    /// Returns the file name for a backup, which contains its time to the second and its revision.
     fn name(&self, at: jiff::Timestamp, revision: u64) -> String {
         format!("{}{}-r{revision}{SUFFIX}", self.prefix, at.strftime("%Y%m%dT%H%M%SZ"))
     }
 
-    /// The backup of a name, if it is one of ours.
+    /// Parses a file name. Returns `None` unless it is a backup of this member and cluster.
     fn parse(&self, name: &str) -> Option<Kept> {
         let rest = name.strip_prefix(&self.prefix)?.strip_suffix(SUFFIX)?;
         let (time, revision) = rest.split_once("-r")?;
@@ -64,14 +64,14 @@ impl Owner {
     }
 }
 
-/// What has to go so that `keep` stay. Oldest first.
+/// Returns the backups to delete so that `keep` remain, oldest first.
 fn surplus(mut kept: Vec<Kept>, keep: usize) -> Vec<Kept> {
     kept.sort();
     kept.truncate(kept.len().saturating_sub(keep.max(1)));
     kept
 }
 
-/// Makes backups until cancelled.
+/// Writes backups on schedule until cancelled, and raises the `backup` alarm while they fail.
 pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
     let look = (schedule.every / 10).clamp(LOOK.1, LOOK.0);
     loop {
@@ -80,7 +80,7 @@ pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, 
             done = once(&consensus, &schedule) => done,
         };
         let folder = schedule.folder.display();
-        let failed = |error| format!("{}: no backup can be made in {folder}: {error}", consensus.status().name);
+        let failed = |error| format!("{}: failed to write a backup to {folder}: {error}", consensus.status().name);
         alarms.set("backup", done.err().map(failed));
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -89,33 +89,33 @@ pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, 
     }
 }
 
-/// Makes a backup if one is due.
+/// Writes a backup if one is due.
 async fn once(consensus: &Consensus, schedule: &Schedule) -> Result<(), String> {
     let cluster = consensus.local().state.settings().cluster_id.clone();
     if cluster.is_empty() {
-        return Ok(()); // There is nothing yet.
+        return Ok(()); // The cluster is not initialized yet.
     }
     let owner = Owner::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
     let kept = list(&folder, &owner).map_err(|error| error.to_string())?;
     let newest = kept.iter().max().cloned();
-    // A file of a time that is still to come says nothing: the clock was wrong.
+    // Files with a modification time in the future are ignored: the clock was wrong when they were written.
     if kept.iter().filter_map(|one| age(&folder.join(&one.name))).any(|age| age < schedule.every) {
         return Ok(());
     }
     let confirmed = tokio::time::timeout(CONFIRMED_WITHIN, consensus.read()).await;
-    confirmed.map_err(|_| "no quorum confirms what is newest".to_owned())?.map_err(|error| error.to_string())?;
+    confirmed.map_err(|_| "timed out waiting for a quorum to confirm that the state is current".to_owned())?.map_err(|error| error.to_string())?;
     let (view, position) = consensus.position();
     let revision = view.state.revision();
     let keep = schedule.keep;
     let work = move || -> io::Result<()> {
         if let Some(newest) = newest.filter(|newest| newest.revision == revision) {
-            // Nothing has changed: it is as good as a new one.
+            // The state is unchanged, so mark the existing backup as fresh instead of writing another.
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
         let name = owner.name(jiff::Timestamp::now(), revision);
         write(&folder, &name, |file| backup::write(file, &view, position))?;
-        tracing::info!(revision, file = %folder.join(&name).display(), "backup made");
+        tracing::info!(revision, file = %folder.join(&name).display(), "wrote a backup");
         for gone in surplus(list(&folder, &owner)?, keep) {
             fs::remove_file(folder.join(gone.name))?;
         }
@@ -125,7 +125,7 @@ async fn once(consensus: &Consensus, schedule: &Schedule) -> Result<(), String> 
     done.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }
 
-/// The backups of a member; what is left of unfinished ones is removed.
+/// Lists this member's backups, creating the directory if necessary and deleting its unfinished files.
 fn list(folder: &Path, owner: &Owner) -> io::Result<Vec<Kept>> {
     if !folder.is_dir() {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
@@ -134,7 +134,7 @@ fn list(folder: &Path, owner: &Owner) -> io::Result<Vec<Kept>> {
     for entry in fs::read_dir(folder)? {
         let name = entry?.file_name();
         let Some(name) = name.to_str() else { continue };
-        // What a crash cut short; this member writes one at a time.
+        // A member writes one backup at a time, so a partial file is left over from a crash.
         if name.strip_suffix(ASIDE).is_some_and(|whole| owner.parse(whole).is_some()) {
             fs::remove_file(folder.join(name))?;
         }
@@ -143,12 +143,13 @@ fn list(folder: &Path, owner: &Owner) -> io::Result<Vec<Kept>> {
     Ok(kept)
 }
 
-/// Time since a file was written; `None` if that can't be told, or is to come.
+/// Returns the time since `file` was modified, or `None` if that is unknown or in the future.
 fn age(file: &Path) -> Option<Duration> {
     fs::metadata(file).and_then(|metadata| metadata.modified()).ok()?.elapsed().ok()
 }
 
-/// Writes a file that only its owner may read: aside, synced, and then named. It holds the authorities' keys.
+/// Writes a file atomically: to a temporary name, synced, then renamed. Only the owner can read it, because a backup
+/// contains the CA keys.
 fn write(folder: &Path, name: &str, fill: impl Fn(&mut BufWriter<&File>) -> io::Result<()>) -> io::Result<()> {
     let aside = folder.join(format!("{name}{ASIDE}"));
     let written = || -> io::Result<()> {
@@ -169,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_ones_own_oldest_go() {
+    fn prunes_only_own_oldest_backups() {
         let owner = Owner::new("c1", "n1");
         let at = |second: i64| jiff::Timestamp::from_second(1_800_000_000 + second).unwrap();
         let names: Vec<String> =
@@ -179,7 +180,7 @@ mod tests {
         let gone = |keep: usize| surplus(kept.clone(), keep).into_iter().map(|one| one.name).collect::<Vec<_>>();
         assert_eq!(gone(3), names[..2]);
         assert_eq!(gone(9), [""; 0]);
-        assert_eq!(gone(0), names[..4], "one stays");
+        assert_eq!(gone(0), names[..4], "at least one backup is kept");
         for other in [
             "fairlead-c1-n2-20270115T080000Z-r8.snapshot",
             "fairlead-c2-n1-20270115T080000Z-r8.snapshot",
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_clock_stops_no_backups_and_a_crash_leaves_none_behind() {
+    fn removes_own_partial_files_and_ignores_future_timestamps() {
         let dir = tempfile::tempdir().unwrap();
         let owner = Owner::new("c1", "n1");
         let name = "fairlead-c1-n1-20990115T080000Z-r8.snapshot";
@@ -202,7 +203,7 @@ mod tests {
             fs::write(dir.path().join(name), "x").unwrap();
         }
         assert_eq!(list(dir.path(), &owner).unwrap().len(), 1);
-        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "another member's stays");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "another member's partial file is kept");
         assert!(age(&dir.path().join(name)).is_some());
         let future = SystemTime::now() + Duration::from_secs(1_000_000);
         File::open(dir.path().join(name)).unwrap().set_modified(future).unwrap();
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_that_could_not_be_written_leaves_nothing() {
+    fn failed_write_leaves_no_file() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
         let full = |_: &mut BufWriter<&File>| Err(io::Error::other("no space left"));

@@ -1,4 +1,4 @@
-//! What every member does for its own disk: it looks at the room that is left (`space`) and keeps backups (`backups`).
+//! Storage maintenance that runs on every member: quota and disk space checks, and scheduled [`backups`].
 
 pub mod backups;
 pub mod space;
