@@ -1,4 +1,5 @@
-//! A cluster with certificates, made as an operator makes one: authorities for the founders, tokens for who joins.
+//! TLS bootstrap for a [`Cluster`], done as an operator would: the initial members get the CAs, and hosts that join
+//! later get tokens.
 
 use crate::cluster::Cluster;
 use crate::hosts::Host;
@@ -11,15 +12,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 impl Cluster {
-    /// Gives every founder the cluster's authorities, before any of them starts.
+    /// Creates the cluster's CAs and copies them to every initial member. Call this before starting any server.
     ///
     /// # Errors
-    /// The program's, or the system's.
+    /// Fails if `fairlead cert init` fails, or if its output cannot be read or copied.
     pub fn with_certificates(mut self) -> anyhow::Result<Self> {
         let made = self.dir.join("made");
         let mut init = self.command_line();
         let output = init.args(["cert", "init"]).arg(&made).stdout(Stdio::null()).output()?;
-        ensure!(output.status.success(), "cert init: {}", String::from_utf8_lossy(&output.stderr).trim());
+        ensure!(output.status.success(), "`fairlead cert init` failed: {}", String::from_utf8_lossy(&output.stderr).trim());
         for host in self.server_hosts() {
             let to = self.data(host).join("pki/ca");
             fs::create_dir_all(&to)?;
@@ -33,10 +34,10 @@ impl Cluster {
         Ok(self)
     }
 
-    /// Keeps the token with which a host joins.
+    /// Saves the join token that `host` uses the next time it starts.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the token file cannot be written.
     pub fn keep_token(&self, host: Host, token: &str) -> anyhow::Result<()> {
         let path = self.token(host);
         fs::write(&path, token).with_context(|| path.display().to_string())
@@ -46,7 +47,8 @@ impl Cluster {
         self.dir.join(host.name()).join("token")
     }
 
-    /// How a server or agent is to speak: in plaintext, or with certificates and the token that it may have.
+    /// Configures a server or agent command: `--insecure` in a plaintext cluster, otherwise the host's join token if it
+    /// has one.
     pub(crate) fn speak(&self, command: &mut Command, host: Host) {
         if self.admin.is_none() {
             command.arg("--insecure");
@@ -56,7 +58,7 @@ impl Cluster {
     }
 }
 
-/// What an administrator's configuration holds: JSON, which is YAML, too.
+/// Reads the TLS credentials from the admin client configuration. The file is named `.yaml` but contains JSON.
 fn credentials(admin: &Path) -> anyhow::Result<Credentials> {
     let config: Value = serde_json::from_slice(&fs::read(admin)?)?;
     let pem = |pointer: &str| {

@@ -1,4 +1,4 @@
-//! One client's calls to one server, and what is certain after each: done, refused for good, or unknown.
+//! A gRPC client for the workloads that classifies each call as successful, definitely rejected, or of unknown outcome.
 
 use crate::cluster::Cluster;
 use crate::history::{Answer, Value};
@@ -17,12 +17,12 @@ use tonic::{Code, Status};
 
 /// The annotation that holds a register's value or a list.
 pub const VALUE: &str = "jepsen/value";
-/// Time for one call.
+/// Timeout for one call, and separately for connecting.
 pub const PATIENCE: Duration = Duration::from_millis(3_000);
 
-/// A client of one server at a time; connects when first used, and anew after a broken call.
+/// A client of one server at a time. It connects on first use and reconnects after a transport failure.
 pub struct Client {
-    /// The server.
+    /// The server that receives the calls.
     pub host: Host,
     cluster: Arc<Cluster>,
     channel: Option<ObjectsClient<Channel>>,
@@ -31,9 +31,9 @@ pub struct Client {
 /// How a call failed.
 #[derive(Debug)]
 pub enum Failed {
-    /// It certainly did nothing: the word says why.
+    /// The call definitely had no effect. Holds the reason.
     Refused(String),
-    /// Nobody can tell.
+    /// The call may or may not have taken effect. Holds the reason.
     Unknown(String),
 }
 
@@ -46,7 +46,8 @@ impl From<Failed> for Answer {
     }
 }
 
-/// What a status means. Without a word of the API the connection broke, or something else answered: then nothing is known.
+/// Classifies a gRPC error. A status without a [`Problem`] comes from a broken connection or from something other than
+/// the API, so its outcome is unknown.
 fn meaning(status: &Status) -> Failed {
     let problem = problem(status);
     let said = || format!("{:?}: {}", status.code(), status.message());
@@ -58,19 +59,19 @@ fn meaning(status: &Status) -> Failed {
     }
 }
 
-/// The API's own words in a status.
+/// Decodes the API's [`Problem`] from the status details, if present.
 fn problem(status: &Status) -> Option<Problem> {
     Problem::decode(status.details()).ok().filter(|problem| !problem.reason.is_empty())
 }
 
 impl Client {
-    /// A client that has not connected yet.
+    /// Creates a client for `host` without connecting.
     #[must_use]
     pub fn new(cluster: &Arc<Cluster>, host: Host) -> Self {
         Self { host, cluster: cluster.clone(), channel: None }
     }
 
-    /// Goes to another server.
+    /// Sends further calls to `host`, dropping the connection if that is a different server.
     pub fn turn_to(&mut self, host: Host) {
         if self.host != host {
             (self.host, self.channel) = (host, None);
@@ -85,8 +86,8 @@ impl Client {
             Some(channel) => channel,
             None => {
                 let channel = tokio::time::timeout(PATIENCE, self.cluster.dial(self.host)).await;
-                let channel = channel.map_err(|_| Failed::Refused("not connected in time".to_owned()))?;
-                let channel = channel.map_err(|error| Failed::Refused(format!("not connected: {error:#}")))?;
+                let channel = channel.map_err(|_| Failed::Refused("timed out connecting".to_owned()))?;
+                let channel = channel.map_err(|error| Failed::Refused(format!("failed to connect: {error:#}")))?;
                 ObjectsClient::new(channel).max_decoding_message_size(64 << 20)
             }
         };
@@ -97,20 +98,20 @@ impl Client {
             }
             Ok(Err(status)) => {
                 let failed = meaning(&status);
-                // A connection over which nothing comes is not used again.
+                // Reuse the connection only if the error shows that the server is reachable and available.
                 if !status.details().is_empty() && status.code() != Code::Unavailable {
                     self.channel = Some(channel);
                 }
                 Err(failed)
             }
-            Err(_) => Err(Failed::Unknown("no answer in time".to_owned())),
+            Err(_) => Err(Failed::Unknown("request timed out".to_owned())),
         }
     }
 
-    /// Reads one service, linearizably. Reads that fail did nothing.
+    /// Reads one Service linearizably, and returns it with the revision of the read.
     ///
     /// # Errors
-    /// Why it could not be read.
+    /// Always [`CallError::Refused`], because a failed read has no effect.
     pub async fn get(&mut self, place: (&str, &str)) -> Result<(Option<Object>, u64), Failed> {
         let request = GetRequest { key: Some(key(place)), ..GetRequest::default() };
         match self.call(async |client| client.get(request).await).await {
@@ -119,10 +120,10 @@ impl Client {
         }
     }
 
-    /// Reads all objects of a kind and a namespace at one revision.
+    /// Lists all objects of a kind in a namespace, and returns them with the revision of the read.
     ///
     /// # Errors
-    /// Why they could not be read.
+    /// Always [`CallError::Refused`], because a failed read has no effect.
     pub async fn list(&mut self, (kind, namespace): (Kind, &str)) -> Result<(Vec<Object>, u64), Failed> {
         let request = ListRequest { kind: kind as i32, namespace: namespace.to_owned(), ..ListRequest::default() };
         match self.call(async |client| client.list(request).await).await {
@@ -134,25 +135,25 @@ impl Client {
     /// Creates an object.
     ///
     /// # Errors
-    /// Refused, or unknown.
+    /// Fails if the write was rejected or its outcome is unknown.
     pub async fn create(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
         let request = CreateRequest { input: Some(typed(object)), options: Some(options(id)) };
         self.call(async |client| client.create(request).await).await
     }
 
-    /// Replaces an object; with a revision in its metadata only if that is the current one.
+    /// Replaces an object. If its metadata has a revision, the write is conditional on that revision being current.
     ///
     /// # Errors
-    /// Refused, or unknown.
+    /// Fails if the write was rejected or its outcome is unknown.
     pub async fn update(&mut self, object: Object, id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
         let request = UpdateRequest { input: Some(typed(object)), options: Some(options(id)) };
         self.call(async |client| client.update(request).await).await
     }
 
-    /// Removes a service.
+    /// Deletes a Service.
     ///
     /// # Errors
-    /// Refused, or unknown.
+    /// Fails if the write was rejected or its outcome is unknown.
     pub async fn delete(&mut self, place: (&str, &str), id: Option<RequestId>) -> Result<ObjectResponse, Failed> {
         let request = DeleteRequest { key: Some(key(place)), options: Some(options(id)), ..DeleteRequest::default() };
         self.call(async |client| client.delete(request).await).await
@@ -171,7 +172,7 @@ fn options(request_id: Option<RequestId>) -> WriteOptions {
     WriteOptions { request_id, ..WriteOptions::default() }
 }
 
-/// A service with a port and a value; headless ones take no address.
+/// Builds a Service with one port and `value` in its [`VALUE_ANNOTATION`]. A headless Service uses no ClusterIP.
 #[must_use]
 pub fn service((namespace, name): (&str, &str), value: &str, headless: bool) -> Service {
     let metadata = ObjectMeta {
@@ -187,13 +188,13 @@ pub fn service((namespace, name): (&str, &str), value: &str, headless: bool) -> 
     Service { metadata: Some(metadata), spec: Some(spec), ..Service::default() }
 }
 
-/// The number in an object's annotation.
+/// Parses the register value in an object's [`VALUE_ANNOTATION`].
 #[must_use]
 pub fn value_of(object: &Object) -> Option<Value> {
     object.metadata().annotations.get(VALUE)?.parse().ok()
 }
 
-/// The list in an object's annotation.
+/// Parses the comma-separated list in an object's [`VALUE_ANNOTATION`].
 #[must_use]
 pub fn list_of(object: &Object) -> Vec<Value> {
     let text = object.metadata().annotations.get(VALUE).map_or("", String::as_str);

@@ -1,5 +1,5 @@
-//! The processes under test: the real program on its hosts, each with a data directory of its own. Only pids that were
-//! started here are ever signalled.
+//! The processes under test: one server or agent per host, each with its own data directory. Signals are only sent to
+//! processes that this module started.
 
 use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
@@ -24,12 +24,12 @@ pub const GRPC: u16 = 7400;
 pub const PEER: u16 = 7401;
 /// Port of every server's Kubernetes API.
 pub const HTTPS: u16 = 7443;
-/// Port of a pod.
+/// Port on which pods listen.
 pub const POD_PORT: u16 = 8080;
-/// MiB of a server's disk, so that it can be filled.
+/// Size of a server's disk in MiB. It is small so that a fault can fill it.
 const DISK_MIB: u32 = 768;
 
-/// A process and what happens to it.
+/// The process on one host and its state.
 #[derive(Default)]
 struct Process {
     child: Option<Child>,
@@ -51,7 +51,7 @@ impl Process {
     fn reap(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.wait();
-            // What libfaketime shares between a process and its children; who is killed leaves it.
+            // A killed process leaves behind the shared memory that libfaketime uses to talk to its children.
             for name in ["faketime_shm_", "sem.faketime_sem_"] {
                 let _ = fs::remove_file(format!("/dev/shm/{name}{}", child.id()));
             }
@@ -60,38 +60,39 @@ impl Process {
     }
 }
 
-/// Everything that runs.
+/// The server and agent processes of one run.
 pub struct Cluster {
-    /// Where it runs.
+    /// The network namespaces that the processes run in.
     pub hosts: Hosts,
     /// Number of servers.
     pub servers: u8,
-    /// Number of agents that faults meet. There is one more, [`Cluster::frail`].
+    /// Number of agents that faults may target. One more agent runs on [`Cluster::lease_test_host`].
     pub agents: u8,
-    /// Logs and data.
+    /// The run's directory, which holds logs and data.
     pub dir: PathBuf,
-    /// The administrator's configuration, in a cluster with certificates.
+    /// Path of the admin client configuration. `None` in a plaintext cluster.
     pub admin: Option<PathBuf>,
-    /// How the harness' own clients speak to servers.
+    /// Transport (TLS or plaintext) that the harness's own clients use.
     pub transport: Transport,
     program: PathBuf,
-    /// Hosts that still run an earlier program, and which.
+    /// The old binary of each host that has not been upgraded yet.
     earlier: Mutex<BTreeMap<Host, PathBuf>>,
     processes: BTreeMap<Host, Mutex<Process>>,
-    /// Extra environment of servers: the clock that they see, a mutant.
+    /// Extra environment variables per host, such as libfaketime settings or the mutant to enable.
     environment: Mutex<BTreeMap<Host, Vec<(String, String)>>>,
     mounted: Mutex<Vec<PathBuf>>,
-    /// Servers that are no founders any more: they join through the others.
+    /// Servers that were replaced. They start with `--join` instead of `--initial-cluster`.
     joined: Mutex<BTreeSet<Host>>,
-    /// Disks that can lose power, of the scenarios that have them.
+    /// The servers' FUSE disks. Empty unless the scenario simulates power loss.
     disks: BTreeMap<Host, Disk>,
 }
 
 impl Cluster {
-    /// Prepares folders, with disks that can lose power or without; nothing is started.
+    /// Creates the data directories and mounts each server's disk: a [`Disk`] that can lose power if requested,
+    /// otherwise a plain tmpfs. Starts no server or agent.
     ///
     /// # Errors
-    /// A folder that can't be made, or a disk that can't be mounted.
+    /// Fails if a directory cannot be created or a disk cannot be mounted.
     pub fn new(
         hosts: Hosts,
         (servers, agents): (u8, u8),
@@ -123,7 +124,7 @@ impl Cluster {
         if disks { cluster.with_disks() } else { Ok(cluster) }
     }
 
-    /// Servers that are simulated: no process is theirs.
+    /// Creates a cluster without processes, for servers that run in a simulation.
     #[cfg(test)]
     pub fn simulated(servers: u8) -> Self {
         Self {
@@ -143,7 +144,7 @@ impl Cluster {
         }
     }
 
-    /// Gives servers disks that can lose power, before any of them starts.
+    /// Mounts a [`Disk`] on every server's data directory. Call this before starting any server.
     fn with_disks(mut self) -> anyhow::Result<Self> {
         for host in self.server_hosts().collect::<Vec<_>>() {
             let backing = self.dir.join(host.name()).join("disk");
@@ -155,52 +156,52 @@ impl Cluster {
         Ok(self)
     }
 
-    /// A server's disk that can lose power.
+    /// Returns a server's [`Disk`], which can simulate power loss.
     ///
     /// # Errors
-    /// This scenario has none.
+    /// Fails if the scenario does not use such disks.
     pub fn disk(&self, host: Host) -> anyhow::Result<&Disk> {
-        self.disks.get(&host).with_context(|| format!("the disk of {} can't lose power", host.name()))
+        self.disks.get(&host).with_context(|| format!("the disk of {} does not support power faults in this scenario", host.name()))
     }
 
-    /// A small disk in memory: it can be filled without harm.
+    /// Mounts a small tmpfs, which can be filled without harming the machine.
     fn mount(&self, place: &Path) -> anyhow::Result<()> {
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &format!("size={DISK_MIB}m"), "fairlead-jepsen"]).arg(place);
-        ensure!(command.status()?.success(), "a tmpfs can't be mounted on {}", place.display());
+        ensure!(command.status()?.success(), "failed to mount a tmpfs on {}", place.display());
         lock(&self.mounted).push(place.to_owned());
         Ok(())
     }
 
-    /// Data directory of a host's process.
+    /// Returns the data directory of a host's process.
     #[must_use]
     pub fn data(&self, host: Host) -> PathBuf {
         self.dir.join(host.name()).join("data")
     }
 
-    /// What a host's process logs.
+    /// Returns the log file of a host's process.
     #[must_use]
     pub fn log(&self, host: Host) -> PathBuf {
         self.dir.join(format!("{}.log", host.name()))
     }
 
-    /// The node that a workload lets die: no fault meets it, and its lease is short.
+    /// Returns the node reserved for the node failure workload. It has a short lease, and faults never target it.
     #[must_use]
     pub fn frail(&self) -> Host {
         Host::Agent(self.agents + 1)
     }
 
-    /// Every process' host.
+    /// Returns the hosts of all servers and agents.
     pub fn all(&self) -> impl Iterator<Item = Host> + '_ {
         self.processes.keys().copied()
     }
 
-    /// Those that faults may meet.
+    /// Returns the hosts that faults may target: all except [`Cluster::lease_test_host`].
     pub fn robust(&self) -> impl Iterator<Item = Host> + '_ {
         self.all().filter(|host| *host != self.frail())
     }
 
-    /// Every server's host.
+    /// Returns the hosts of all servers.
     pub fn server_hosts(&self) -> impl Iterator<Item = Host> + '_ {
         (1..=self.servers).map(Host::Server)
     }
@@ -209,48 +210,48 @@ impl Cluster {
         self.processes.get(&host).map(lock)
     }
 
-    /// Sets what a host's process finds in its environment when it starts next.
+    /// Sets the extra environment variables of a host's process, effective from its next start.
     pub fn set_environment(&self, host: Host, variables: Vec<(String, String)>) {
         lock(&self.environment).insert(host, variables);
     }
 
-    /// Every robust host runs an earlier program, until it is upgraded.
+    /// Makes each of the [`Cluster::fault_targets`] run an old binary until it is upgraded.
     pub fn begin_with(&self, earlier: &Path) {
         *lock(&self.earlier) = self.robust().map(|host| (host, earlier.to_owned())).collect();
     }
 
-    /// Hosts that still run an earlier program.
+    /// Returns the hosts that still run the old binary.
     pub fn to_upgrade(&self) -> Vec<Host> {
         lock(&self.earlier).keys().copied().collect()
     }
 
-    /// From its next start on a host runs the program under test.
+    /// Makes `host` run the binary under test from its next start.
     pub fn upgrade(&self, host: Host) {
         lock(&self.earlier).remove(&host);
     }
 
-    /// From now on a server is one that joins a cluster which is there.
+    /// Makes a server join the existing cluster from its next start, instead of starting as an initial member.
     pub fn joins(&self, host: Host) {
         lock(&self.joined).insert(host);
     }
 
-    /// Whether a server came later.
+    /// Returns whether a server joined the cluster after bootstrap.
     pub fn has_joined(&self, host: Host) -> bool {
         lock(&self.joined).contains(&host)
     }
 
-    /// Starts a process, if it doesn't run.
+    /// Starts a host's process unless it is already running.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the log file cannot be opened or the process cannot be spawned.
     pub fn start(&self, host: Host) -> anyhow::Result<()> {
         self.start_with(host, &[])
     }
 
-    /// Starts a process, if it doesn't run, with more in its environment, for this time.
+    /// Like [`Cluster::start`], with extra environment variables for this start only.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the log file cannot be opened or the process cannot be spawned.
     pub fn start_with(&self, host: Host, more: &[(&str, String)]) -> anyhow::Result<()> {
         let Some(mut process) = self.process(host) else { return Ok(()) };
         if process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))) {
@@ -271,7 +272,7 @@ impl Cluster {
             .envs(more.iter().map(|(name, value)| (name, value)))
             .stdout(log.try_clone()?)
             .stderr(log);
-        process.child = Some(command.spawn().context("the program can't be started")?);
+        process.child = Some(command.spawn().context("failed to start the fairlead binary")?);
         process.starts += 1;
         Ok(())
     }
@@ -306,14 +307,14 @@ impl Cluster {
         command.args(["--renew-seconds", "1", "--grace-seconds", grace, "--state-dir"]).arg(self.data(host));
     }
 
-    /// Where clients and agents find the servers.
+    /// Returns the servers' gRPC addresses, comma-separated as `--server` expects.
     #[must_use]
     pub fn addresses(&self) -> String {
         let servers: Vec<String> = self.server_hosts().map(|host| format!("{}:{GRPC}", host.address())).collect();
         servers.join(",")
     }
 
-    /// The program, to be run as an operator's command line on the harness' own host.
+    /// Returns a `fairlead` CLI command that runs on the harness's host with admin access to all servers.
     #[must_use]
     pub fn command_line(&self) -> Command {
         let mut command = self.hosts.on(Host::Client, &self.program.to_string_lossy());
@@ -325,7 +326,7 @@ impl Cluster {
         command
     }
 
-    /// SIGKILL, and waits until it is gone. False: it didn't run.
+    /// Sends SIGKILL and waits for the process to exit. Returns whether it was running.
     pub fn kill(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
         let ran = process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)));
@@ -334,7 +335,7 @@ impl Cluster {
         ran
     }
 
-    /// SIGTERM, and waits until it is gone, or kills it after ten seconds: false then.
+    /// Sends SIGTERM and waits for the process to exit. After ten seconds, kills it and returns `false`.
     pub fn terminate(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
         process.signal(Signal::SIGTERM);
@@ -351,7 +352,7 @@ impl Cluster {
         false
     }
 
-    /// SIGSTOP. False: it doesn't run.
+    /// Sends SIGSTOP. Returns `false` if the host has no process.
     pub fn pause(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
         process.signal(Signal::SIGSTOP);
@@ -359,7 +360,7 @@ impl Cluster {
         process.paused
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT.
     pub fn resume(&self, host: Host) {
         if let Some(mut process) = self.process(host) {
             process.signal(Signal::SIGCONT);
@@ -367,13 +368,13 @@ impl Cluster {
         }
     }
 
-    /// It runs, paused or not.
+    /// Returns whether a host's process is alive. A paused process counts as running.
     pub fn runs(&self, host: Host) -> bool {
         self.process(host)
             .is_some_and(|mut process| process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))))
     }
 
-    /// What a server says of the cluster.
+    /// Fetches the cluster status from a server. Returns `None` on error or timeout.
     pub async fn status(&self, host: Host, within: Duration) -> Option<StatusResponse> {
         let ask = async {
             let mut client = ClusterClient::new(self.dial(host).await.ok()?);
@@ -382,7 +383,7 @@ impl Cluster {
         tokio::time::timeout(within, ask).await.ok()?
     }
 
-    /// The leader, as the others see it.
+    /// Queries all servers and returns the reported leader with the highest term.
     pub async fn leader(&self) -> Option<Host> {
         let within = Duration::from_millis(800);
         let asked = self.server_hosts().map(|host| self.status(host, within));
@@ -399,7 +400,7 @@ impl Cluster {
     /// Connects to a server's gRPC port.
     ///
     /// # Errors
-    /// tonic's.
+    /// Fails if the connection cannot be established.
     pub async fn dial(&self, host: Host) -> anyhow::Result<Channel> {
         let endpoint = Channel::from_shared(format!("http://{}:{GRPC}", host.address()))?;
         let endpoint = endpoint.connect_timeout(Duration::from_millis(500)).tcp_nodelay(true);
@@ -407,12 +408,13 @@ impl Cluster {
     }
 }
 
-/// A lock whose holder may have panicked: what it guards is whole between any two statements.
+/// Locks a mutex, ignoring poisoning. The harness keeps guarded data consistent between statements, so it is still
+/// usable after a panic.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Takes the disks below a folder away: for a harness that is told to stop in the middle of a run.
+/// Unmounts all of the harness's disks under `store`. Used when the harness is interrupted during a run.
 pub fn sweep(store: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let ours = mounts.lines().filter_map(|line| line.strip_prefix("fairlead-jepsen ")?.split_whitespace().next());
@@ -422,25 +424,26 @@ pub fn sweep(store: &Path) {
 }
 
 impl Cluster {
-    /// Ends every process and copies servers' data beside their disks, which go with the run: something is wrong with it.
+    /// Kills the servers and copies their data to `kept` directories, so that a failed run can be inspected after its
+    /// disks are unmounted.
     pub fn keep(&self) {
         for host in self.server_hosts() {
             self.kill(host);
             let to = self.dir.join(host.name()).join("kept");
             let done = Command::new("cp").arg("-a").arg(self.data(host)).arg(&to).status();
             if !done.is_ok_and(|status| status.success()) {
-                eprintln!("  the data of {} can't be kept in {}", host.name(), to.display());
+                eprintln!("  failed to copy the data of {} to {}", host.name(), to.display());
             }
         }
     }
 
-    /// Ends every process and takes disks and hosts away. It may be done more than once.
+    /// Kills every process, unmounts the disks and deletes the namespaces. Idempotent.
     pub fn down(&self) {
         for host in self.all() {
             self.kill(host);
         }
         for host in self.disks.keys() {
-            // What is below it can't go first. The disk's process ends by itself.
+            // Unmount the FUSE disk before its backing tmpfs. The FUSE process then exits on its own.
             let _ = Command::new("umount").arg("-l").arg(self.data(*host)).stderr(Stdio::null()).status();
         }
         for place in lock(&self.mounted).drain(..) {

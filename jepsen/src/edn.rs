@@ -1,9 +1,9 @@
-//! Histories as Jepsen writes them (EDN, one map a line), so that Knossos and Elle can read them, too.
+//! Renders histories in Jepsen's format (EDN, one map per line), so that Knossos and Elle can read them.
 
 use crate::history::{Answer, Call, Operation};
 use std::fmt::Write as _;
 
-/// The whole history: each operation's call and its end, in the order of time.
+/// Renders the invocation and the completion of every operation, ordered by time.
 #[must_use]
 pub fn render(history: &[Operation]) -> String {
     let mut lines: Vec<(u64, usize, String)> = Vec::with_capacity(history.len() * 2);
@@ -12,7 +12,8 @@ pub fn render(history: &[Operation]) -> String {
         let common = format!(":process {}, :f :{f}, :node \"n{}\"", operation.process, operation.node);
         lines.push((operation.called, place, format!(":type :invoke, {common}, :value {invoked}")));
         let (kind, value, extra) = end(operation, &invoked);
-        // What stays unknown is told last: Jepsen's readers take it as concurrent with all that follows its call.
+        // Unknown outcomes sort last, so Jepsen's checkers treat them as concurrent with everything after their
+        // invocation.
         lines.push((operation.returned, place, format!(":type :{kind}, {common}, :value {value}{extra}")));
     }
     lines.sort_by_key(|(time, place, _)| (*time, *place));
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_history_reads_as_jepsen_writes_it() {
+    fn renders_history_in_jepsen_format() {
         let operation = |call, answer, returned| Operation { process: 3, node: 2, called: 10, returned, call, answer };
         let history = [
             operation(Call::Write("r1".into(), 7), Answer::Unknown("no answer".into()), u64::MAX),

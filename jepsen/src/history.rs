@@ -1,46 +1,46 @@
-//! What clients did and saw: the one thing that checkers judge. Pure.
+//! The history of client operations, which is the checkers' only input. Pure.
 //!
-//! Times are nanoseconds of the harness' one monotonic clock. Values are unique in a history: a value says by itself which
-//! write it came from.
+//! Times are nanoseconds on the harness's monotonic clock. Values are unique within a history, so a value identifies
+//! the write that produced it.
 
 use std::collections::BTreeMap;
 
-/// Name of a register, a list or a set: an object of the cluster.
+/// Name of the cluster object that stores a register, a list or a set.
 pub type Key = String;
-/// What a write leaves behind.
+/// The value that a write stores.
 pub type Value = u64;
 
-/// One operation of one client, from its call to its answer.
+/// One client operation, from invocation to response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operation {
-    /// The client. It does one operation at a time; one whose answer was [`Answer::Unknown`] never acts again, as in
-    /// Jepsen.
+    /// The logical client, which runs one operation at a time. As in Jepsen, a process is never used again after an
+    /// [`Answer::Unknown`].
     pub process: u32,
-    /// The server that was asked, from 1.
+    /// The server that received the request, numbered from 1.
     pub node: u8,
-    /// When it was called.
+    /// Invocation time.
     pub called: u64,
-    /// When it was answered; [`u64::MAX`] with [`Answer::Unknown`]: it may take effect at any time after its call, or
-    /// never.
+    /// Response time. [`u64::MAX`] for [`Answer::Unknown`], because the operation may take effect at any time after its
+    /// invocation, or never.
     pub returned: u64,
-    /// What was asked.
+    /// The request.
     pub call: Call,
-    /// What came of it.
+    /// The response, or the lack of one.
     pub answer: Answer,
 }
 
-/// What was asked.
+/// The request of an [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// Write a value, whatever is there.
+    /// Write a register unconditionally.
     Write(Key, Value),
-    /// Write a value if the object still is at a revision that was read before, where it had the value `from`.
+    /// Compare-and-set: write a register only if it is still at the revision of an earlier read.
     Cas {
-        /// The object.
+        /// The register.
         key: Key,
-        /// Its value at `revision`.
+        /// The value that the earlier read returned.
         from: Value,
-        /// Its revision when it was read.
+        /// The register's revision at the earlier read.
         revision: u64,
         /// The new value.
         to: Value,
@@ -51,63 +51,63 @@ pub enum Call {
     Append(Key, Value),
     /// Read several lists at one revision.
     ReadLists(Vec<Key>),
-    /// Add a member to the one set.
+    /// Add a member to the set. A history has only one set.
     Add(Value),
-    /// Remove a member from it.
+    /// Remove a member from the set.
     Remove(Value),
     /// Read the whole set.
     ReadSet,
 }
 
-/// What came of it.
+/// The result of an [`Operation`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// A write took effect at a revision of the cluster; no other change has that revision.
+    /// A write succeeded. No other change in the cluster has its revision.
     Done {
         /// The revision of the change.
         revision: u64,
     },
-    /// What a register held, as of a revision of the cluster. `None`: it isn't there.
+    /// The result of reading a register.
     Value {
-        /// Value, and the revision of the change that wrote it.
+        /// The value and the revision that wrote it, or `None` if the register does not exist.
         value: Option<(Value, u64)>,
-        /// The answer reflects every change up to this revision and none after it.
+        /// The read reflects every change up to this revision and none after it.
         revision: u64,
     },
-    /// What lists held, in the order of their values; a key that isn't there is missing.
+    /// The result of reading lists.
     Lists {
-        /// Each list.
+        /// The values of each list, in append order. Lists that do not exist are omitted.
         lists: BTreeMap<Key, Vec<Value>>,
         /// As for [`Answer::Value`].
         revision: u64,
     },
-    /// What the set held.
+    /// The result of reading the set.
     Set {
-        /// Its members, in order.
+        /// The members, sorted.
         members: Vec<Value>,
         /// As for [`Answer::Value`].
         revision: u64,
     },
-    /// It certainly had no effect, and never will.
+    /// The operation was rejected: it had no effect and never will. Holds the reason.
     Refused(String),
-    /// It may have had an effect, or may still have one, or none.
+    /// The outcome is unknown: the operation may have taken effect, may do so later, or may never. Holds the reason.
     Unknown(String),
 }
 
 impl Operation {
-    /// It changes something, if it takes effect.
+    /// Returns whether the operation is a write, regardless of its outcome.
     #[must_use]
     pub fn is_write(&self) -> bool {
         !matches!(self.call, Call::Read(_) | Call::ReadLists(_) | Call::ReadSet)
     }
 
-    /// It certainly took effect, or is a read that was answered.
+    /// Returns whether the operation succeeded: it was neither rejected nor of unknown outcome.
     #[must_use]
     pub fn is_done(&self) -> bool {
         !matches!(self.answer, Answer::Refused(_) | Answer::Unknown(_))
     }
 
-    /// The revision that its answer tells.
+    /// Returns the revision in the response, if the operation succeeded.
     #[must_use]
     pub fn revision(&self) -> Option<u64> {
         match &self.answer {
@@ -120,24 +120,24 @@ impl Operation {
     }
 }
 
-/// An anomaly that a checker found: what, and the operations that show it (places in the history).
+/// A violation that a checker found, with the operations that demonstrate it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Anomaly {
-    /// A word for its kind: `stale-read`, `lost-write`, `not-linearizable` …
+    /// Machine-readable category, such as `stale-read`, `lost-write` or `not-linearizable`.
     pub kind: &'static str,
-    /// One sentence with the facts.
+    /// A one-sentence description.
     pub what: String,
-    /// Places in the checked history.
+    /// Indices of the operations involved, in the checked history.
     pub operations: Vec<usize>,
 }
 
 /// A checker's verdict.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Nothing contradicts the promise.
+    /// No violation was found.
     Valid,
-    /// It was broken.
+    /// The guarantee was violated.
     Broken(Vec<Anomaly>),
-    /// The search was given up, or there is too little to judge: never a pass.
+    /// Inconclusive: the search exceeded its budget or there was too little to check. Never counts as a pass.
     Unknown(String),
 }

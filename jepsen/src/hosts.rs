@@ -1,8 +1,13 @@
-//! Hosts as network namespaces on one bridge, in namespaces of their own: nothing of this machine's network is touched.
+//! Test hosts, implemented as network namespaces on one bridge. The bridge has its own namespace, `sw`, so the
+//! machine's network is not affected.
 //!
-//!   sw: bridge br0 ── n1… servers 10.77.0.11…, a1… agents 10.77.0.51…, c0 the harness itself 10.77.0.90
+//! | Role | Names | Addresses |
+//! | --- | --- | --- |
+//! | Servers | `n1`, `n2`, … | from 10.77.0.11 |
+//! | Agents | `a1`, `a2`, … | from 10.77.0.51 |
+//! | Harness | `c0` | 10.77.0.90 |
 //!
-//! INVARIANT: what was made is taken away again when [`Hosts`] is dropped, also after an error.
+//! Invariant: dropping [`Hosts`] deletes every namespace that it created, even after an error.
 
 use anyhow::{Context as _, ensure};
 use nix::sched::{CloneFlags, setns};
@@ -12,22 +17,22 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Runs of this process, so far.
+/// Number of runs that this process has started. Keeps namespace names unique.
 static RUNS: AtomicU32 = AtomicU32::new(0);
 
-/// A host of the test.
+/// A host in the test network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Host {
-    /// A server, from 1.
+    /// A server, numbered from 1.
     Server(u8),
-    /// A node with an agent, from 1.
+    /// A node with an agent, numbered from 1.
     Agent(u8),
-    /// The harness: its clients, watchers and resolvers.
+    /// The harness, which runs the clients, watchers and DNS resolvers.
     Client,
 }
 
 impl Host {
-    /// Its name: n1, a1, c0.
+    /// Returns the host's name, such as `n1`, `a1` or `c0`.
     #[must_use]
     pub fn name(self) -> String {
         match self {
@@ -37,7 +42,7 @@ impl Host {
         }
     }
 
-    /// Its address on the bridge.
+    /// Returns the host's address on the bridge.
     #[must_use]
     pub fn address(self) -> Ipv4Addr {
         let last = match self {
@@ -55,10 +60,10 @@ pub struct Hosts {
     made: Vec<String>,
 }
 
-/// Runs a command of `ip` and the like; its words are separated by blanks.
+/// Runs a command line such as `ip link …`, splitting it on whitespace.
 fn run(command: &str) -> anyhow::Result<()> {
     let mut words = command.split_whitespace();
-    let program = words.next().context("an empty command")?;
+    let program = words.next().context("empty command")?;
     let output = Command::new(program).args(words).stdin(Stdio::null()).output();
     let output = output.with_context(|| command.to_owned())?;
     let said = String::from_utf8_lossy(&output.stderr);
@@ -67,16 +72,16 @@ fn run(command: &str) -> anyhow::Result<()> {
 }
 
 impl Hosts {
-    /// No namespace at all: a simulation's hosts are elsewhere.
+    /// Creates an instance without namespaces, for hosts that run in a simulation.
     #[cfg(test)]
     pub const fn simulated() -> Self {
         Self { id: String::new(), made: Vec::new() }
     }
 
-    /// Makes servers, agents and the harness' own host. Needs root.
+    /// Creates the namespaces for the servers, the agents and the harness. Needs root.
     ///
     /// # Errors
-    /// A command of `ip` that fails; what was made before is taken away.
+    /// Fails if an `ip` command fails. The namespaces created so far are deleted.
     pub fn up(servers: u8, agents: u8) -> anyhow::Result<Self> {
         let mut hosts = Self { id: format!("{}{}", id(), RUNS.fetch_add(1, Ordering::Relaxed)), made: Vec::new() };
         hosts.make("sw")?;
@@ -110,7 +115,7 @@ impl Hosts {
         run(&format!("ip -n {namespace} link set eth0 up"))
     }
 
-    /// A way to the other nodes' pods, and a route that lets the node itself connect to VIPs.
+    /// Adds routes to the other nodes' pods, and a default route so that the node itself can connect to VIPs.
     fn prepare_node(&self, agent: u8, agents: u8) -> anyhow::Result<()> {
         let namespace = self.namespace(&Host::Agent(agent).name());
         for other in (1..=agents).filter(|other| *other != agent) {
@@ -121,18 +126,18 @@ impl Hosts {
         run(&format!("ip netns exec {namespace} sysctl -qw net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=0"))
     }
 
-    /// Takes everything away. It may be done more than once.
+    /// Deletes all namespaces and kills the processes in them. Idempotent.
     pub fn down(&self) {
         self.made.iter().rev().filter(|namespace| is_there(namespace)).for_each(|namespace| take_away(namespace));
     }
 
-    /// The namespace of a host.
+    /// Returns the name of a host's namespace.
     #[must_use]
     pub fn namespace(&self, name: &str) -> String {
         format!("{}-{name}", self.id)
     }
 
-    /// A command that will run on a host.
+    /// Returns a command that runs `program` on `host`.
     #[must_use]
     pub fn on(&self, host: Host, program: &str) -> Command {
         let mut command = Command::new("ip");
@@ -140,18 +145,18 @@ impl Hosts {
         command
     }
 
-    /// Runs a command on a host and waits for it; its words are separated by blanks.
+    /// Runs a command line on `host`, splitting it on whitespace, and waits for it to exit.
     ///
     /// # Errors
-    /// What it said, if it failed.
+    /// Fails if the command fails. The error includes its standard error.
     pub fn exec(&self, host: Host, command: &str) -> anyhow::Result<()> {
         run(&format!("ip netns exec {} {command}", self.namespace(&host.name())))
     }
 
-    /// Moves the calling thread to a host, and with it all threads that it makes from then on.
+    /// Moves the calling thread into a host's namespace. Threads that it spawns afterwards inherit the namespace.
     ///
     /// # Errors
-    /// The kernel's.
+    /// Fails if the namespace cannot be opened or entered.
     pub fn enter(&self, host: Host) -> anyhow::Result<()> {
         let path = format!("/run/netns/{}", self.namespace(&host.name()));
         let file = File::open(&path).with_context(|| path.clone())?;
@@ -159,7 +164,7 @@ impl Hosts {
     }
 }
 
-/// The address of a node's pod: each that takes another's place has one of its own, for a long time.
+/// Returns the address of a node's pod. Each replacement (generation) gets a new address; addresses repeat after 250.
 #[must_use]
 pub fn pod_address(agent: u8, generation: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 244, agent, 2 + generation % 250)
@@ -171,7 +176,7 @@ impl Drop for Hosts {
     }
 }
 
-/// What the names of this process' namespaces begin with.
+/// Returns the prefix of all namespace names of this process.
 fn id() -> String {
     format!("flj{}r", std::process::id())
 }
@@ -180,7 +185,7 @@ fn is_there(namespace: &str) -> bool {
     Path::new("/run/netns").join(namespace).exists()
 }
 
-/// Ends what runs in a namespace (all of it was started by this run), and removes it.
+/// Kills the processes in a namespace, all of which this run started, and deletes it.
 fn take_away(namespace: &str) {
     if let Ok(pids) = Command::new("ip").args(["netns", "pids", namespace]).output() {
         for pid in String::from_utf8_lossy(&pids.stdout).split_whitespace() {
@@ -194,7 +199,7 @@ fn take_away(namespace: &str) {
     let _ = run(&format!("ip netns del {namespace}"));
 }
 
-/// Takes every namespace of this process away: for one that is told to stop in the middle of a run.
+/// Deletes every namespace of this process. Used when the harness is interrupted during a run.
 pub fn sweep() {
     let listed = Command::new("ip").args(["netns", "list"]).output().map(|output| output.stdout).unwrap_or_default();
     let own = id();

@@ -1,10 +1,14 @@
-//! Consistency tests from outside: the real program on hosts of its own (network namespaces), everything broken, and what
-//! clients, watchers, agents, kernels and DNS saw, checked against what Fairlead promises.
+//! Black-box consistency tests in the style of Jepsen. The harness runs the real binary in network namespaces, injects
+//! faults, and checks what clients, watchers, agents, kernels and DNS observed against Fairlead's guarantees.
 //!
-//! `scenario` says what is broken, `setup` what a run begins with, `run` how it goes; `hosts` and `cluster` are where it
-//! takes place (`certificates`: as operators found one), `workload` what clients do, `nemesis` what goes wrong, `disk` a disk
-//! that can lose power, `checker` and `validate` (pure) who judges; `models` are small ones of what servers do, checked in all
-//! their states; `simulation` is a cluster on one thread and one clock.
+//! - [`scenario`] selects the faults, [`setup`] creates the initial state, and [`run`] drives a run.
+//! - [`hosts`] and [`cluster`] manage the namespaces and processes; [`certificates`] bootstraps TLS as an operator
+//!   would.
+//! - [`workload`] holds the clients, [`nemesis`] injects faults, and [`disk`] is a file system that simulates power
+//!   loss.
+//! - [`checker`] and [`validate`] evaluate the recorded observations. Both are pure.
+//! - `models` (tests only) holds small protocol models that are checked exhaustively.
+//! - `simulation` (tests only) runs a cluster deterministically on one thread with a simulated clock.
 
 pub mod certificates;
 pub mod checker;

@@ -1,5 +1,6 @@
-//! `fairlead-jepsen`: runs scenarios and says what was found. Exit code 0: every promise was kept; 1: one was broken; 2: not
-//! enough happened to judge.
+//! The `fairlead-jepsen` command: runs scenarios and reports the results.
+//!
+//! Exit codes: 0 if all checks passed, 1 if a guarantee was violated, 2 if the result is inconclusive.
 
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand};
@@ -11,7 +12,7 @@ use fairlead_jepsen::{cluster, disk, hosts, mutants};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Consistency tests of Fairlead from outside: real processes, real faults, checked histories. Needs root.
+/// Jepsen-style consistency tests: run Fairlead, inject faults and check the recorded history. Needs root.
 #[derive(Parser)]
 struct Args {
     #[command(subcommand)]
@@ -20,66 +21,69 @@ struct Args {
 
 #[derive(Subcommand)]
 enum What {
-    /// The scenarios
+    /// List the scenarios
     List,
-    /// Run a build with broken behaviours: each must be found, and the same build without one must pass the same seeds
+    /// Check that the harness detects each mutant (a deliberate bug), and that the same seeds pass without it
     Mutants {
-        /// Which; default: all
+        /// Mutants to test [default: all]
         mutants: Vec<String>,
-        /// A build with the feature `mutants`
+        /// Path of a fairlead binary built with the `mutants` feature
         #[arg(long)]
         fairlead: PathBuf,
-        /// Only so many of them, chosen by the seed
+        /// Test only this many mutants, selected by the seed
         #[arg(long)]
         count: Option<usize>,
-        /// Seconds of faults in a run; more if a class of them was lacking until then
+        /// Length of the fault phase in seconds; extended if a planned fault class has not occurred often enough
         #[arg(long, default_value_t = 25)]
         seconds: u64,
+        /// Seed of each mutant's first run; each further run uses the next number [default: the current time]
         #[arg(long)]
         seed: Option<u64>,
-        /// Runs in which each must be found
+        /// Maximum number of runs to detect each mutant
         #[arg(long, default_value_t = 3)]
         runs: u64,
+        /// Output directory
         #[arg(long, default_value = "store")]
         store: PathBuf,
     },
-    /// Serve a server's disk: the harness starts it
+    /// Serve a server's FUSE disk (started by the harness)
     #[command(hide = true, name = disk::SUBCOMMAND)]
     Disk {
-        /// Where it is mounted
+        /// Mount point
         at: PathBuf,
-        /// What holds its files
+        /// Directory that stores the files
         backing: PathBuf,
-        /// Where it is told what to do
+        /// Path of the control socket
         socket: PathBuf,
     },
-    /// Run scenarios, one after the other
+    /// Run scenarios in sequence
     Run(Runs),
 }
 
 #[derive(clap::Args)]
 struct Runs {
-    /// Which; default: all but "all", "crash", which no release can be asked for, and "upgrade" without an earlier program
+    /// Scenarios to run [default: every scenario except "all", "crash" (needs debug assertions) and, without --earlier,
+    /// "upgrade"]
     scenarios: Vec<String>,
-    /// The program under test
+    /// Path of the fairlead binary under test
     #[arg(long)]
     fairlead: PathBuf,
-    /// An earlier program, to be upgraded from
+    /// Path of an older fairlead binary to upgrade from
     #[arg(long)]
     earlier: Option<PathBuf>,
-    /// kubectl, to be one of the clients
+    /// Path of a kubectl binary to run as an additional client
     #[arg(long)]
     kubectl: Option<PathBuf>,
-    /// Seconds of faults in each; more if a class of them was lacking until then
+    /// Length of the fault phase in seconds; extended if a planned fault class has not occurred often enough
     #[arg(long, default_value_t = 40)]
     seconds: u64,
-    /// The first scenario's seed; each next one has the next
+    /// Seed of the first scenario; each further scenario uses the next number [default: the current time]
     #[arg(long)]
     seed: Option<u64>,
-    /// Where runs are kept
+    /// Output directory
     #[arg(long, default_value = "store")]
     store: PathBuf,
-    /// Play a schedule again (a run's schedule.json); with one scenario
+    /// Replay the faults in an earlier run's schedule.json; requires exactly one scenario
     #[arg(long)]
     schedule: Option<PathBuf>,
 }
@@ -106,22 +110,22 @@ fn main() -> anyhow::Result<ExitCode> {
     }
 }
 
-/// Runs scenarios and says what came of them.
+/// Runs the selected scenarios and prints their reports.
 fn run_all(runs: Runs) -> anyhow::Result<ExitCode> {
     let chosen: Vec<Scenario> = if runs.scenarios.is_empty() {
         let left_out = ["all", "crash", if runs.earlier.is_none() { "upgrade" } else { "" }];
         ALL.iter().filter(|scenario| !left_out.contains(&scenario.name)).copied().collect()
     } else {
         let named =
-            runs.scenarios.iter().map(|name| named(name).copied().with_context(|| format!("no scenario {name}")));
+            runs.scenarios.iter().map(|name| named(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`")));
         named.collect::<anyhow::Result<_>>()?
     };
     let upgrade = chosen.iter().any(|scenario| scenario.name == "upgrade");
-    ensure!(runs.earlier.is_some() || !upgrade, "upgrades need an earlier program: --earlier PATH");
+    ensure!(runs.earlier.is_some() || !upgrade, "the upgrade scenario needs an older binary; pass --earlier PATH");
     let seconds = runs.seconds;
     let first = runs.seed.unwrap_or_else(now);
     let schedule = runs.schedule.map(|path| anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?)).transpose()?;
-    ensure!(schedule.is_none() || chosen.len() == 1, "a schedule belongs to one scenario");
+    ensure!(schedule.is_none() || chosen.len() == 1, "--schedule requires exactly one scenario");
     let whole = |path: PathBuf| path.canonicalize().with_context(|| path.display().to_string());
     let (earlier, kubectl) = (runs.earlier.map(whole).transpose()?, runs.kubectl.map(whole).transpose()?);
     let (fairlead, store) = prepare(&runs.fairlead, &runs.store)?;
@@ -146,7 +150,7 @@ fn run_all(runs: Runs) -> anyhow::Result<ExitCode> {
                 outcomes.push(report.outcome());
             }
             Err(error) => {
-                println!("{} (seed {seed}): not judged: {error:#}", scenario.name);
+                println!("{} (seed {seed}): inconclusive: {error:#}", scenario.name);
                 outcomes.push(Outcome::Unknown);
             }
         }
@@ -154,7 +158,8 @@ fn run_all(runs: Runs) -> anyhow::Result<ExitCode> {
     Ok(exit_code(&outcomes))
 }
 
-/// The program, and the folder of the runs; from here on a signal cleans up.
+/// Creates the output directory and installs the signal handler. Returns the absolute paths of the binary and the
+/// directory.
 fn prepare(fairlead: &Path, store: &Path) -> anyhow::Result<(PathBuf, PathBuf)> {
     let fairlead = fairlead.canonicalize().with_context(|| fairlead.display().to_string())?;
     std::fs::create_dir_all(store).with_context(|| store.display().to_string())?;
@@ -168,10 +173,10 @@ fn chosen_mutants(names: &[String]) -> anyhow::Result<Vec<(&'static str, &'stati
         return Ok(mutants::ALL.to_vec());
     }
     let known = |name: &String| mutants::ALL.iter().find(|(mutant, _)| mutant == name).copied();
-    names.iter().map(|name| known(name).with_context(|| format!("no mutant {name}"))).collect()
+    names.iter().map(|name| known(name).with_context(|| format!("unknown mutant {name}"))).collect()
 }
 
-/// Some of them, chosen by the seed.
+/// Selects at most `count` items at random, and returns them with the seed.
 fn some_of<T>(mut of: Vec<T>, count: Option<usize>, seed: u64) -> (Vec<T>, u64) {
     let mut random = Random::new(seed);
     while of.len() > count.unwrap_or(usize::MAX) {
@@ -181,7 +186,7 @@ fn some_of<T>(mut of: Vec<T>, count: Option<usize>, seed: u64) -> (Vec<T>, u64) 
     (of, seed)
 }
 
-/// How mutants are looked for.
+/// Settings for the `mutants` subcommand.
 struct Hunt {
     program: PathBuf,
     store: PathBuf,
@@ -192,7 +197,7 @@ struct Hunt {
 
 impl Hunt {
     fn run(&self, scenario: &str, seed: u64, mutant: &str) -> anyhow::Result<Report> {
-        let scenario = *named(scenario).context("no such scenario")?;
+        let scenario = *named(scenario).context("unknown scenario")?;
         let (program, store) = (self.program.clone(), self.store.join(mutant));
         let environment = vec![("FAIRLEAD_MUTANT".to_owned(), mutant.to_owned())];
         run(Plan {
@@ -209,7 +214,7 @@ impl Hunt {
     }
 }
 
-/// Looks for each mutant, then lets the clean program pass the seeds that found them.
+/// Tries to detect each mutant. Then, as a control, reruns the seeds that detected them with no mutant enabled.
 fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
     let (mut missed, mut seeds) = (0, Vec::new());
     println!("{:20} {:10} {:>4} {:>8}  found by", "mutant", "scenario", "run", "seconds");
@@ -218,11 +223,11 @@ fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
         let mut found = None;
         for attempt in 0..hunt.runs {
             let seed = hunt.seed.wrapping_add(attempt);
-            // A run that could not be judged has found nothing.
+            // A run that ended in an error does not count as a detection.
             let by = match hunt.run(scenario, seed, mutant) {
                 Ok(report) => report.broken(),
                 Err(error) => {
-                    println!("{mutant:20} {scenario:10} not judged: {error:#}");
+                    println!("{mutant:20} {scenario:10} inconclusive: {error:#}");
                     Vec::new()
                 }
             };
@@ -252,7 +257,7 @@ fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
         }
     }
     println!(
-        "{} of {} mutants found; without one, {} of {} runs valid",
+        "{} of {} mutants found; {} of {} control runs without a mutant valid",
         chosen.len() - missed,
         chosen.len(),
         seeds.len() - wrong,
@@ -261,7 +266,7 @@ fn hunt(chosen: &[(&str, &str)], hunt: &Hunt) -> anyhow::Result<ExitCode> {
     Ok(if missed + wrong == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-/// SIGINT and SIGTERM end the run; what it made is taken away first.
+/// Spawns a thread that, on SIGINT or SIGTERM, deletes the run's namespaces and mounts and exits the process.
 fn clean_up_when_told_to_stop(store: PathBuf) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || {
@@ -292,7 +297,7 @@ fn exit_code(outcomes: &[Outcome]) -> ExitCode {
     }
 }
 
-/// A seed that nobody chose.
+/// Returns the default seed: the current Unix time in seconds.
 fn now() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     since.map_or(1, |since| since.as_secs())

@@ -1,6 +1,6 @@
-//! The broken behaviours of a build with the feature `mutants`, and the scenario that must find each.
+//! The mutants (deliberate bugs) in a build with the `mutants` feature, and the scenario that must detect each.
 
-/// Name and scenario.
+/// Pairs of mutant name and scenario name.
 pub const ALL: [(&str, &str); 28] = [
     ("StaleRead", "pause"),
     ("StaleList", "pause"),
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_mutant_of_the_program_is_looked_for() {
+    fn every_mutant_has_a_scenario() {
         let source = include_str!("../../proto/src/mutant.rs");
         let body = source.split("pub enum Mutant {").nth(1).unwrap().split('}').next().unwrap();
         let names = body.lines().map(str::trim).filter(|line| line.ends_with(',') && !line.starts_with("//"));

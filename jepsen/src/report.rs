@@ -1,4 +1,4 @@
-//! What a run found, for people and for programs: text, JSON, a picture, and the history itself.
+//! The report of a run: text, JSON, an SVG timeline and the EDN history.
 
 use crate::cluster::lock;
 use crate::edn;
@@ -13,33 +13,33 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-/// A run's outcome.
+/// The results of a run.
 pub struct Report {
-    /// The scenario.
+    /// Name of the scenario.
     pub scenario: String,
-    /// Its seed.
+    /// Seed of the run.
     pub seed: u64,
-    /// Every judge's word.
+    /// The name and verdict of each check.
     pub checks: Vec<(&'static str, Verdict)>,
-    /// What was broken.
+    /// The faults that were injected or skipped.
     pub faults: Vec<Happened>,
-    /// Numbers of things that happened.
+    /// Statistics by label, such as the number of operations.
     pub counts: BTreeMap<&'static str, u64>,
 }
 
-/// The word for all judges' words: broken if one says so, unknown if one can't say.
+/// The overall result of a run. A violation takes precedence over an inconclusive check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Every promise was kept.
+    /// All checks passed.
     Valid,
-    /// One was broken.
+    /// At least one guarantee was violated.
     Broken,
-    /// Not enough happened to judge.
+    /// No violation was found, but at least one check was inconclusive.
     Unknown,
 }
 
 impl Report {
-    /// Of a run that is over.
+    /// Builds the report of a finished run.
     #[must_use]
     pub fn new(plan: &Plan, stage: &Stage, found: (Vec<Happened>, Vec<(&'static str, Verdict)>)) -> Self {
         let (faults, checks) = found;
@@ -70,7 +70,7 @@ impl Report {
         Self { scenario: plan.scenario.name.to_owned(), seed: plan.seed, checks, faults, counts }
     }
 
-    /// All judges' words in one.
+    /// Combines the verdicts of all checks.
     #[must_use]
     pub fn outcome(&self) -> Outcome {
         let any = |wanted: fn(&Verdict) -> bool| self.checks.iter().any(|(_, verdict)| wanted(verdict));
@@ -83,7 +83,7 @@ impl Report {
         }
     }
 
-    /// Judges that found a promise broken, each with the kind of its first anomaly.
+    /// Returns `check: kind` for each check that found a violation, using the kind of its first anomaly.
     #[must_use]
     pub fn broken(&self) -> Vec<String> {
         let broken = self.checks.iter().filter_map(|(check, verdict)| match verdict {
@@ -93,7 +93,7 @@ impl Report {
         broken.collect()
     }
 
-    /// For people.
+    /// Renders the report as text.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text = format!("{} (seed {}): {:?}\n", self.scenario, self.seed, self.outcome());
@@ -119,7 +119,7 @@ impl Report {
         text
     }
 
-    /// For programs.
+    /// Renders the report as JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         let checks: BTreeMap<&str, Value> = self
@@ -151,10 +151,10 @@ impl Report {
         })
     }
 
-    /// Writes everything into a run's folder.
+    /// Writes the text and JSON reports, the history and the timeline to `dir`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if a file cannot be written.
     pub fn save(&self, dir: &Path, history: &[Operation]) -> anyhow::Result<()> {
         std::fs::write(dir.join("report.txt"), self.text())?;
         std::fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&self.json())?)?;
@@ -166,11 +166,11 @@ impl Report {
 
 const WIDTH: f64 = 1_000.0;
 const HEIGHT: f64 = 160.0;
-/// Parts that the time is cut into.
+/// Number of time buckets in the timeline.
 const PARTS: usize = 200;
 
-/// Operations a second and their slowest hundredth over time, faults shaded.
-#[allow(clippy::cast_precision_loss, reason = "a picture")]
+/// Renders an SVG chart of throughput and p99 latency over time, with faults shaded.
+#[allow(clippy::cast_precision_loss, reason = "a chart needs no exact values")]
 fn picture(history: &[Operation], faults: &[Happened]) -> String {
     let done: Vec<&Operation> = history.iter().filter(|operation| operation.is_done()).collect();
     let end = done.iter().map(|operation| operation.returned).max().unwrap_or(1).max(1);

@@ -1,6 +1,8 @@
-//! One run: set up → warm up → faults and load → heal → converge → read everything from every server → judge.
+//! Drives one run: set up, warm up, inject faults under load, heal, wait for convergence, read all data from every
+//! server, and check the results.
 //!
-//! INVARIANT: a run in which a planned class of faults was missing, or too little was done, is `Unknown`, never a pass.
+//! Invariant: a run that lacks a planned fault class, or that completed too few operations, is inconclusive and never a
+//! pass.
 
 use crate::checker;
 use crate::cluster::{Cluster, lock};
@@ -22,45 +24,46 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
-/// Time for the operator to end what it is at, and to do either thing once more, when all faults are over.
+/// Time limit, after the last fault, for the operator workload to finish its current step and then replace one more pod
+/// and fail one more node.
 const OPERATOR: Duration = Duration::from_secs(60);
-/// Time to become one again after the last fault.
+/// Time limit for the servers to converge after the last fault.
 const CONVERGE: Duration = Duration::from_secs(60);
-/// Time for kernels to have what servers say.
+/// Time limit for the agents' data planes to match the servers' state.
 const KERNELS: Duration = Duration::from_secs(15);
-/// Operations that must be done before anything is broken, in 3 s at least and this time at most.
+/// Time limit of the warm-up, and the number of operations that must succeed in it. The warm-up lasts at least 3 s.
 const WARM_UP: (Duration, usize) = (Duration::from_secs(30), 100);
-/// What a run may last longer, if its time was too short on this machine for some class of faults.
+/// Maximum extension of the fault phase when a fault class has not occurred often enough, as on a slow machine.
 const LONGER: Duration = Duration::from_secs(90);
-/// Time for one fault to be installed or healed.
+/// Time limit for installing or healing one fault.
 const FAULT: Duration = Duration::from_secs(45);
 
-/// What to run.
+/// The parameters of a run.
 pub struct Plan {
-    /// What is broken.
+    /// The scenario, which selects the faults.
     pub scenario: Scenario,
-    /// For how long.
+    /// Length of the fault phase in seconds.
     pub seconds: u64,
-    /// Decides everything that is chosen.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// The program under test.
+    /// The binary under test.
     pub program: PathBuf,
-    /// An earlier program, which everything begins with where upgrades are planned.
+    /// An older binary that the hosts start with if the scenario includes upgrades.
     pub earlier: Option<PathBuf>,
-    /// kubectl, to be one of the clients.
+    /// A kubectl binary to run as an additional client.
     pub kubectl: Option<PathBuf>,
-    /// Where the run's folder is made.
+    /// The directory in which the run's own directory is created.
     pub store: PathBuf,
-    /// A schedule to be played again; `None`: made from the seed.
+    /// A fault schedule to replay. If `None`, one is generated from the seed.
     pub schedule: Option<Schedule>,
-    /// Environment of the servers: a mutant to switch on.
+    /// Extra environment variables for servers and agents, used to enable a mutant.
     pub environment: Vec<(String, String)>,
 }
 
-/// Runs a plan, on threads of its own: they move to another network namespace.
+/// Executes a plan. Uses dedicated threads, because they move into another network namespace.
 ///
 /// # Errors
-/// What kept the run from being set up. What it found is in the report.
+/// Fails if the run cannot be set up or its results cannot be saved. Violations are returned in the [`Report`].
 pub fn run(plan: Plan) -> anyhow::Result<Report> {
     let inside = move || {
         let hosts = Hosts::up(plan.scenario.servers, AGENTS + 1)?;
@@ -83,7 +86,7 @@ async fn play(plan: &Plan, hosts: Hosts) -> anyhow::Result<Report> {
     let cluster = Arc::new(if plan.scenario.certificates() { cluster.with_certificates()? } else { cluster });
     let stage = Arc::new(Stage::new(cluster.clone()));
     let report = on_stage(plan, &stage, &dir).await;
-    // Threads and tasks that still hold the stage find it empty.
+    // Stop the threads and tasks that still hold the context.
     stage.stop();
     if report.as_ref().is_ok_and(|report| report.outcome() == Outcome::Broken) && plan.environment.is_empty() {
         cluster.keep();
@@ -93,7 +96,7 @@ async fn play(plan: &Plan, hosts: Hosts) -> anyhow::Result<Report> {
 }
 
 async fn on_stage(plan: &Plan, stage: &Arc<Stage>, dir: &Path) -> anyhow::Result<Report> {
-    let vip = set_up(plan, stage).await.context("set-up")?;
+    let vip = set_up(plan, stage).await.context("setup failed")?;
     let mut random = Random::new(plan.seed);
     begin(stage, &mut random, vip);
     let operator = tokio::spawn(workload::operator::work(stage.clone(), random.fork()));
@@ -139,7 +142,7 @@ fn begin(stage: &Arc<Stage>, random: &mut Random, vip: IpAddr) {
     }
 }
 
-/// Waits until enough is done without a fault: what is found later is the faults' doing.
+/// Waits until enough operations succeed without faults, so that later failures can be attributed to the faults.
 async fn warm_up(stage: &Stage) -> anyhow::Result<()> {
     let (time, floor) = WARM_UP;
     let begun = Instant::now();
@@ -148,14 +151,15 @@ async fn warm_up(stage: &Stage) -> anyhow::Result<()> {
         let done = stage.done();
         ensure!(
             begun.elapsed() < time,
-            "only {done} operations in {time:?}: this machine is too busy to judge anything"
+            "only {done} operations succeeded in {time:?} of warm-up; this machine is too busy for a \
+                 meaningful run"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
 }
 
-/// Plays the schedule; what became of it. Everything is healed in the end.
+/// Executes the schedule, heals all faults, and returns a record of each.
 async fn break_everything(stage: &Arc<Stage>, (schedule, plan): (Schedule, &Plan)) -> Vec<Happened> {
     let happened = Arc::new(Mutex::new(Vec::new()));
     let until = Instant::now() + Duration::from_secs(plan.seconds);
@@ -174,11 +178,11 @@ async fn break_everything(stage: &Arc<Stage>, (schedule, plan): (Schedule, &Plan
         }
         stage.cluster.resume(host);
         if let Err(error) = stage.cluster.start(host) {
-            eprintln!("  {} does not start: {error}", host.name());
+            eprintln!("  failed to start {}: {error}", host.name());
         }
     }
     if let Err(error) = nemesis::process::upgrade_all(&stage.cluster).await {
-        eprintln!("  not everything is upgraded: {error:#}");
+        eprintln!("  failed to upgrade the remaining hosts: {error:#}");
     }
     std::mem::take(&mut *lock(&happened))
 }
@@ -195,7 +199,8 @@ fn progress(stage: &Stage, happened: &Mutex<Vec<Happened>>) {
     );
 }
 
-/// One fault after the other. When the time is up, only those go on whose class wasn't there often enough.
+/// Injects one lane's faults in sequence. After the fault phase ends, continues only with classes that have not
+/// occurred often enough.
 async fn lane(stage: &Stage, plan: &Plan, (planned, until): (Vec<Planned>, Instant), happened: &Mutex<Vec<Happened>>) {
     let lacking = |class| missing(plan, &lock(happened)).iter().any(|(lacking, _)| *lacking == class);
     for fault in planned.iter().cycle() {
@@ -209,15 +214,15 @@ async fn lane(stage: &Stage, plan: &Plan, (planned, until): (Vec<Planned>, Insta
         tokio::time::sleep(Duration::from_millis(fault.after_ms)).await;
         let begun = stage.begun.elapsed().as_secs_f64();
         let installed = tokio::time::timeout(FAULT, nemesis::install(&stage.cluster, fault)).await;
-        let installed = installed.context("not installed in time").flatten();
+        let installed = installed.context("timed out installing the fault").flatten();
         let (mut hosts, mut skipped) = (Vec::new(), None);
         match installed {
             Ok(installed) => {
                 hosts = installed.hosts.iter().map(|host| host.name()).collect();
                 tokio::time::sleep(Duration::from_millis(fault.for_ms)).await;
                 let healed = tokio::time::timeout(FAULT, nemesis::heal(&stage.cluster, installed.cure)).await;
-                if let Err(error) = healed.context("not in time").flatten() {
-                    eprintln!("  {} on {hosts:?} is not healed: {error:#}", fault.kind.name());
+                if let Err(error) = healed.context("timed out").flatten() {
+                    eprintln!("  failed to heal {} on {hosts:?}: {error:#}", fault.kind.name());
                 }
             }
             Err(error) => skipped = Some(format!("{error:#}")),
@@ -227,25 +232,27 @@ async fn lane(stage: &Stage, plan: &Plan, (planned, until): (Vec<Planned>, Insta
     }
 }
 
-/// Load goes on without faults until the operator has drained a node and seen another die and come back.
+/// Keeps the load running without faults until the operator workload has drained one more node and failed and recovered
+/// another.
 async fn in_peace(stage: &Stage, operator: JoinHandle<()>) -> Verdict {
     stage.make_peace();
     if tokio::time::timeout(OPERATOR, operator).await.is_ok() {
         return Verdict::Valid;
     }
-    let what = format!("{OPERATOR:?} after the last fault: {}", lock(&stage.occupied));
+    let what = format!("the operator workload has not finished {OPERATOR:?} after the last fault: {}", lock(&stage.occupied));
     Verdict::Broken(vec![Anomaly { kind: "operator-stuck", what, operations: Vec::new() }])
 }
 
-/// Load ends; everything becomes one again, and is read from every server.
+/// Stops the load, waits for convergence and reads all data from every server. Returns the verdicts on convergence and
+/// on the data planes.
 async fn end(stage: &Arc<Stage>, random: &mut Random) -> (Verdict, Verdict) {
     stage.stop();
     let converged = converge(stage).await;
     if converged != Verdict::Valid {
-        return (converged, Verdict::Unknown("servers did not become one".to_owned()));
+        return (converged, Verdict::Unknown("the servers did not converge".to_owned()));
     }
     let kernels = kernels(stage).await;
-    // Those that were in the middle of something end.
+    // Let in-flight operations finish.
     tokio::time::sleep(Duration::from_secs(2)).await;
     for server in 0..stage.cluster.servers {
         let mut actor = read_from(stage, random, server).await;
@@ -254,7 +261,7 @@ async fn end(stage: &Arc<Stage>, random: &mut Random) -> (Verdict, Verdict) {
     (converged, kernels)
 }
 
-/// Reads everything from one server, counted from 0.
+/// Reads all registers, the lists and the set from one server. `server` is numbered from 0.
 pub(crate) async fn read_from(stage: &Arc<Stage>, random: &mut Random, server: u8) -> Actor {
     let mut actor = Actor::new(stage.clone(), random.fork(), server);
     actor.client.turn_to(Host::Server(server + 1));
@@ -266,26 +273,27 @@ pub(crate) async fn read_from(stage: &Arc<Stage>, random: &mut Random, server: u
     actor
 }
 
-/// Waits until every agent's kernel has what it should, and nothing else.
+/// Waits until `fairlead dataplane diff` finds no missing or extra rules on any node.
 async fn kernels(stage: &Stage) -> Verdict {
     let begun = Instant::now();
     loop {
         let differs = match nemesis::process::command(&stage.cluster, &["dataplane", "diff"]).await {
             Ok(()) => {
-                eprintln!("  kernels are as they should be {} ms after servers", begun.elapsed().as_millis());
+                eprintln!("  data planes converged {} ms after the servers", begun.elapsed().as_millis());
                 return Verdict::Valid;
             }
             Err(error) => format!("{error:#}"),
         };
         if begun.elapsed() >= KERNELS {
-            let what = format!("{KERNELS:?} after the servers were one: {differs}");
+            let what = format!("data planes still differ {KERNELS:?} after the servers converged: {differs}");
             return Verdict::Broken(vec![Anomaly { kind: "kernel-differs", what, operations: Vec::new() }]);
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Waits until every server has the same revision and the same digest, and executes all that its program knows.
+/// Waits until all servers have the same revision and state digest, and the cluster uses the newest machine version
+/// that each server supports.
 pub(crate) async fn converge(stage: &Stage) -> Verdict {
     let deadline = Instant::now() + CONVERGE;
     loop {
@@ -303,14 +311,14 @@ pub(crate) async fn converge(stage: &Stage) -> Verdict {
             return Verdict::Valid;
         }
         if Instant::now() >= deadline {
-            let what = format!("after {CONVERGE:?} without a fault servers have {seen:?}");
+            let what = format!("servers have not converged {CONVERGE:?} after the last fault; (revision, digest) by server: {seen:?}");
             return Verdict::Broken(vec![Anomaly { kind: "no-convergence", what, operations: Vec::new() }]);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
 
-/// Every judge's word.
+/// Runs the checks of the recorded observations and the logs.
 fn judge(stage: &Stage) -> Vec<(&'static str, Verdict)> {
     let history = lock(&stage.history).clone();
     let mut checks = checker::check(&history);
@@ -329,13 +337,13 @@ fn connections(stage: &Stage) -> Verdict {
     let (answered, failed) = (answered.load(Ordering::Relaxed), failed.load(Ordering::Relaxed));
     let failures = lock(&stage.connections.failures);
     if failed > 0 || !failures.is_empty() {
-        let what = format!("{failed} of {} failed: {}", answered + failed, failures.join("; "));
+        let what = format!("{failed} of {} connections failed: {}", answered + failed, failures.join("; "));
         return Verdict::Broken(vec![Anomaly { kind: "connection-failed", what, operations: Vec::new() }]);
     }
     if answered == 0 { Verdict::Unknown("no connection was made".to_owned()) } else { Verdict::Valid }
 }
 
-/// A panic is wrong wherever it was.
+/// Reports panics in the logs of all servers and agents.
 fn logs(stage: &Stage) -> Verdict {
     let mut found = Vec::new();
     for host in stage.cluster.all() {
@@ -348,22 +356,22 @@ fn logs(stage: &Stage) -> Verdict {
     if found.is_empty() { Verdict::Valid } else { Verdict::Broken(found) }
 }
 
-/// Every planned class of faults was installed often enough.
+/// Checks that every planned fault class was injected often enough.
 fn coverage(plan: &Plan, faults: &[Happened]) -> Verdict {
     let missing = missing(plan, faults);
     if missing.is_empty() {
         return Verdict::Valid;
     }
     let missing: Vec<String> = missing.iter().map(|(class, count)| format!("{class:?} {count} times")).collect();
-    Verdict::Unknown(format!("too few faults: {}, of {} at least", missing.join(", "), floor(plan)))
+    Verdict::Unknown(format!("too few faults: {}; each class needs at least {}", missing.join(", "), floor(plan)))
 }
 
-/// How often each class must be there.
+/// Returns how often each planned fault class must be injected.
 fn floor(plan: &Plan) -> usize {
     if plan.seconds < 60 { 1 } else { 3 }
 }
 
-/// Planned classes that were not there often enough, and how often they were.
+/// Returns the planned fault classes that were injected too rarely, with their counts.
 fn missing(plan: &Plan, faults: &[Happened]) -> Vec<(Class, usize)> {
     let mut counts: BTreeMap<_, usize> = plan.scenario.faults.iter().map(|kind| (kind.class(), 0)).collect();
     for fault in faults.iter().filter(|fault| fault.skipped.is_none()) {
@@ -372,7 +380,7 @@ fn missing(plan: &Plan, faults: &[Happened]) -> Vec<(Class, usize)> {
     counts.into_iter().filter(|(_, count)| *count < floor(plan)).collect()
 }
 
-/// The answers of a history, counted.
+/// Returns the numbers of successful, rejected and unknown operations in a history.
 #[must_use]
 pub fn counts(history: &[Operation]) -> (usize, usize, usize) {
     let of = |wanted: fn(&Answer) -> bool| history.iter().filter(|operation| wanted(&operation.answer)).count();
@@ -388,7 +396,7 @@ mod tests {
     use crate::scenario::named;
 
     #[test]
-    fn a_class_is_lacking_until_a_fault_of_it_was_installed() {
+    fn fault_class_is_missing_until_injected() {
         let scenario = *named("loss").unwrap();
         let (program, store) = (PathBuf::new(), PathBuf::new());
         let plan = Plan {
@@ -409,12 +417,12 @@ mod tests {
             hosts: Vec::new(),
             skipped: skipped.map(str::to_owned),
         };
-        let mut faults = vec![fault(Kind::Resets, None), fault(Kind::KillLeader, Some("nobody leads"))];
+        let mut faults = vec![fault(Kind::Resets, None), fault(Kind::KillLeader, Some("no leader"))];
         assert_eq!(missing(&plan, &faults), [(Class::Process, 0)]);
         assert!(matches!(coverage(&plan, &faults), Verdict::Unknown(_)));
         faults.push(fault(Kind::KillLeader, None));
         assert_eq!(coverage(&plan, &faults), Verdict::Valid);
-        // A longer run asks for more of each.
+        // A longer run requires more faults of each class.
         assert_eq!(missing(&Plan { seconds: 60, ..plan }, &faults), [(Class::Process, 1), (Class::Network, 1)]);
     }
 }

@@ -1,29 +1,29 @@
-//! Scenarios: which faults, how long, with how many servers and agents.
+//! Scenarios: named sets of faults, with the cluster size and features that they need.
 
 use crate::nemesis::Kind;
 
-/// What is broken in a run.
+/// The faults and the cluster setup of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Scenario {
-    /// Its name.
+    /// The name used on the command line and in reports.
     pub name: &'static str,
-    /// What it is about.
+    /// A one-line description.
     pub about: &'static str,
-    /// Faults that it plans.
+    /// The kinds of fault to inject.
     pub faults: &'static [Kind],
-    /// Servers.
+    /// Number of servers.
     pub servers: u8,
-    /// Servers see clocks that can be set.
+    /// Whether servers run under libfaketime, so that their clocks can be changed.
     pub clocks: bool,
-    /// Servers' disks can lose power.
+    /// Whether servers use disks that can simulate power loss.
     pub disks: bool,
 }
 
-/// All of them.
+/// All scenarios.
 pub const ALL: [Scenario; 17] = [
     Scenario {
         name: "kill",
-        about: "servers are killed, one or all, and come back",
+        about: "the leader, a follower, a majority or all servers are killed and restarted",
         faults: &[Kind::KillLeader, Kind::KillFollower, Kind::KillMajority, Kind::KillAll],
         servers: 3,
         clocks: false,
@@ -31,7 +31,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "crash",
-        about: "servers die between two steps of storing, while leaders change (not with a release, which has no such points)",
+        about: "servers crash between storage steps during leadership transfers (needs a build with debug assertions)",
         faults: &[Kind::CrashAtPoint, Kind::TransferLeader],
         servers: 3,
         clocks: false,
@@ -39,7 +39,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "pause",
-        about: "servers stand still for a while and go on as if nothing had been",
+        about: "the leader, a follower or a majority is suspended and resumed",
         faults: &[Kind::PauseLeader, Kind::PauseFollower, Kind::PauseMajority],
         servers: 3,
         clocks: false,
@@ -47,7 +47,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "partition",
-        about: "hosts don't reach each other, in all shapes",
+        about: "isolated servers, bridge partitions and flapping links",
         faults: &[Kind::IsolateLeader, Kind::IsolateFollower, Kind::IsolateAll, Kind::Bridge, Kind::Flapping],
         servers: 3,
         clocks: false,
@@ -55,7 +55,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "one-way",
-        about: "hosts are heard and don't hear, or hear and aren't heard",
+        about: "asymmetric partitions, and clients cut off from the leader",
         faults: &[
             Kind::LeaderHearsNothing,
             Kind::LeaderIsNotHeard,
@@ -69,7 +69,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "loss",
-        about: "packets are lost, connections reset, processes killed meanwhile",
+        about: "packet loss and connection resets, with killed and paused servers",
         faults: &[Kind::LossAtLeader, Kind::LossEverywhere, Kind::Resets, Kind::KillLeader, Kind::PauseFollower],
         servers: 3,
         clocks: false,
@@ -77,7 +77,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "clock",
-        about: "wall clocks jump and drift while leaders die",
+        about: "wall clocks jump and drift while leaders are killed",
         faults: &[Kind::ClockForward, Kind::ClockBack, Kind::ClockFast, Kind::ClockSlow, Kind::KillLeader],
         servers: 3,
         clocks: true,
@@ -85,7 +85,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "disk",
-        about: "disks are full, members' files damaged or gone",
+        about: "full disks, bit flips, truncated files and wiped data directories",
         faults: &[
             Kind::DiskFullAtLeader,
             Kind::DiskFullAtFollower,
@@ -100,7 +100,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "power",
-        about: "power is cut and what was not synced is gone or torn; disks are slow, or fail when they sync",
+        about: "power loss with dropped or torn writes, slow syncs and failed syncs",
         faults: &[
             Kind::PowerCutAll,
             Kind::PowerCutMajority,
@@ -116,7 +116,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "behind",
-        about: "the leader's disk is slow, then power is cut everywhere: followers have what it hasn't",
+        about: "cluster-wide power loss while the leader's disk lags behind the followers'",
         faults: &[Kind::PowerCutBehindLeader],
         servers: 3,
         clocks: false,
@@ -124,7 +124,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "members",
-        about: "leaders change by hand, servers restart in turn, backups are made",
+        about: "leadership transfers, member drains, graceful stops, rolling restarts and backups",
         faults: &[
             Kind::TransferLeader,
             Kind::DrainLeader,
@@ -139,7 +139,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "upgrade",
-        about: "servers and agents of an earlier program are upgraded one by one, while others die and leaders change (--earlier)",
+        about: "rolling upgrade of servers and agents with leader kills and partitions (needs --earlier)",
         faults: &[Kind::Upgrade, Kind::KillLeader, Kind::TransferLeader, Kind::IsolateFollower],
         servers: 3,
         clocks: false,
@@ -147,7 +147,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "replace",
-        about: "members are removed for good and others join in their place, authorities change, and links break; with certificates",
+        about: "member replacement and CA rotation with kills and partitions, over TLS",
         faults: &[
             Kind::ReplaceMember,
             Kind::RotateAuthority,
@@ -162,7 +162,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "clients",
-        about: "clients flood, babble and don't read, while leaders change",
+        about: "connection floods, malformed input and slow watchers during leader changes",
         faults: &[Kind::ConnectionStorm, Kind::Garbage, Kind::SlowWatchers, Kind::TerminateLeader, Kind::KillFollower],
         servers: 3,
         clocks: false,
@@ -170,7 +170,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "agents",
-        about: "agents are killed, stopped and cut off; traffic goes on",
+        about: "agents are killed, paused and disconnected, their rules are altered, and servers are killed",
         faults: &[
             Kind::KillAgent,
             Kind::PauseAgent,
@@ -186,7 +186,7 @@ pub const ALL: [Scenario; 17] = [
     },
     Scenario {
         name: "five",
-        about: "five servers, two of them gone at a time, and the network between the others",
+        about: "five servers with kills, pauses, partitions and packet loss",
         faults: &[
             Kind::KillLeader,
             Kind::KillMajority,
@@ -199,25 +199,25 @@ pub const ALL: [Scenario; 17] = [
         clocks: false,
         disks: false,
     },
-    Scenario { name: "all", about: "everything", faults: &Kind::ALL, servers: 3, clocks: true, disks: true },
+    Scenario { name: "all", about: "every kind of fault", faults: &Kind::ALL, servers: 3, clocks: true, disks: true },
 ];
 
 impl Scenario {
-    /// Whether upgrades are planned.
+    /// Returns whether the scenario includes upgrades.
     #[must_use]
     pub fn upgrades(&self) -> bool {
         self.faults.contains(&Kind::Upgrade)
     }
 
-    /// Whether servers, agents and clients have certificates. Not with clocks that are set: what was signed an hour ahead
-    /// is not good yet.
+    /// Returns whether servers, agents and clients use TLS. Never true together with clock faults, because a
+    /// certificate issued by a clock that is an hour ahead is not valid yet.
     #[must_use]
     pub fn certificates(&self) -> bool {
         self.faults.contains(&Kind::RotateAuthority) && !self.clocks
     }
 }
 
-/// A scenario by its name.
+/// Looks up a scenario by name.
 #[must_use]
 pub fn named(name: &str) -> Option<&'static Scenario> {
     ALL.iter().find(|scenario| scenario.name == name)

@@ -1,4 +1,4 @@
-//! What a run begins with: servers, objects, agents, pods, and rules in every kernel.
+//! Creates the initial state of a run: servers, objects, agents, pods and programmed data planes.
 
 use crate::client::{Client, service};
 use crate::cluster::{Cluster, POD_PORT, lock};
@@ -16,12 +16,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Agents of every run that faults meet.
+/// Number of agents that faults may target in every run.
 pub(crate) const AGENTS: u8 = 2;
-/// Time for servers, agents and rules to be there.
+/// Time limit for the servers to start, and again for the agents to program their data planes.
 const START: Duration = Duration::from_secs(60);
 
-/// Servers, objects, agents, pods; the VIP.
+/// Starts the servers, agents and pods and creates the initial objects. Returns the ClusterIP of the `web` Service.
 pub(crate) async fn set_up(plan: &Plan, stage: &Arc<Stage>) -> anyhow::Result<IpAddr> {
     let cluster = &stage.cluster;
     if let Some(earlier) = plan.earlier.as_ref().filter(|_| plan.scenario.upgrades()) {
@@ -37,13 +37,13 @@ pub(crate) async fn set_up(plan: &Plan, stage: &Arc<Stage>) -> anyhow::Result<Ip
     }
     let deadline = Instant::now() + START;
     while cluster.leader().await.is_none() {
-        ensure!(Instant::now() < deadline, "no leader: {}", tail(&cluster.log(Host::Server(1))));
+        ensure!(Instant::now() < deadline, "no leader was elected; end of the log of n1: {}", tail(&cluster.log(Host::Server(1))));
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let mut vip = None;
     let frail = [service_manifest(lease::APP), pod_manifest(lease::APP, (AGENTS + 1, 0))];
     for object in objects().into_iter().chain(frail) {
-        // The first entries may still be on their way.
+        // Retry, because the first log entries may not be committed yet.
         let made = loop {
             match apply(cluster, &object).await {
                 Ok(made) => break made,
@@ -65,10 +65,10 @@ pub(crate) async fn set_up(plan: &Plan, stage: &Arc<Stage>) -> anyhow::Result<Ip
     }
     registers_and_lists(stage).await?;
     wait_programmed(cluster, AGENTS + 1).await?;
-    vip.context("the service has no address")
+    vip.context("the web Service has no ClusterIP")
 }
 
-/// Namespaces, a service, and a pod on each node that faults meet.
+/// Returns the manifests of the workload namespaces, the `web` Service, and one pod per node that faults may target.
 pub(crate) fn objects() -> Vec<String> {
     let mut objects: Vec<String> = NAMESPACES
         .iter()
@@ -79,19 +79,19 @@ pub(crate) fn objects() -> Vec<String> {
     objects
 }
 
-/// A service of its namesakes' pods.
+/// Returns the manifest of a Service that selects the pods labelled `app=<name>`.
 fn service_manifest(name: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"Service","metadata":{{"name":"{name}"}},"spec":{{"selector":{{"app":"{name}"}},"ports":[{{"port":80,"targetPort":{POD_PORT}}}]}}}}"#
     )
 }
 
-/// What the pod of a service on a node is called; each that takes another's place has a name of its own.
+/// Returns the name of an app's pod on a node. Each replacement (generation) gets a new name.
 pub(crate) fn pod_name(app: &str, (agent, generation): (u8, u8)) -> String {
     if generation == 0 { format!("{app}-{agent}") } else { format!("{app}-{agent}-{generation}") }
 }
 
-/// A pod of a service on a node.
+/// Returns the manifest of an app's pod on a node.
 pub(crate) fn pod_manifest(app: &str, (agent, generation): (u8, u8)) -> String {
     let (name, address) = (pod_name(app, (agent, generation)), pod_address(agent, generation));
     format!(
@@ -99,7 +99,7 @@ pub(crate) fn pod_manifest(app: &str, (agent, generation): (u8, u8)) -> String {
     )
 }
 
-/// The kernels of so many agents have what servers have.
+/// Waits until `agents` nodes have programmed the current revision.
 pub(crate) async fn wait_programmed(cluster: &Cluster, agents: u8) -> anyhow::Result<()> {
     let deadline = Instant::now() + START;
     loop {
@@ -109,7 +109,7 @@ pub(crate) async fn wait_programmed(cluster: &Cluster, agents: u8) -> anyhow::Re
         if answer.programmed && answer.nodes == u32::from(agents) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the agents don't program their kernels: {:?}", answer.laggards);
+        ensure!(Instant::now() < deadline, "timed out waiting for agents to program their data planes: {:?}", answer.laggards);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }
@@ -120,7 +120,7 @@ pub(crate) async fn apply(cluster: &Cluster, manifest: &str) -> anyhow::Result<O
         input: Some(Input { form: Some(input::Form::ManifestJson(manifest.to_owned())) }),
         options: Some(WriteOptions::default()),
     };
-    client.apply(request).await?.into_inner().object.context("no object")
+    client.apply(request).await?.into_inner().object.context("the apply response has no object")
 }
 
 pub(crate) async fn registers_and_lists(stage: &Arc<Stage>) -> anyhow::Result<()> {
@@ -137,13 +137,13 @@ pub(crate) async fn registers_and_lists(stage: &Arc<Stage>) -> anyhow::Result<()
                 call: Call::Write(key, value),
                 answer: registers::write_answer(&answer),
             }),
-            Err(failed) => bail!("register {key}: {failed:?}"),
+            Err(failed) => bail!("failed to create register {key}: {failed:?}"),
         }
     }
     for number in 0..lists::KEYS {
         let key = lists::name(number);
         if let Err(failed) = client.create(service((lists::SPACE, &key), "", true).into(), None).await {
-            bail!("list {key}: {failed:?}");
+            bail!("failed to create list {key}: {failed:?}");
         }
     }
     Ok(())

@@ -1,8 +1,7 @@
-//! Lists, as Elle judges them: what reads show gives the order of each list's appends, that order and real time give
-//! dependencies, and a cycle of dependencies can't be in any order. It doesn't look at revisions.
+//! An Elle-style checker for list appends. Reads reveal the order of each list's appends; that order and real time give
+//! a dependency graph; a cycle in the graph means that no valid order exists. Revisions are ignored.
 //!
-//! Invariant: a dependency is drawn only where every order that explains the answers has it, so each cycle is an
-//! anomaly.
+//! Invariant: an edge is added only if every order that explains the responses has it, so every cycle is an anomaly.
 
 mod graph;
 
@@ -12,7 +11,7 @@ use self::graph::Graph;
 use super::{Findings, is_list, nothing, writers};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
-/// Is there an order of appends and reads of lists that explains each answer and agrees with real time?
+/// Checks that some order of the appends and list reads explains every response and respects real time.
 #[must_use]
 pub fn lists(history: &[Operation]) -> Verdict {
     if !history.iter().any(|op| op.is_done() && is_list(&op.call)) {
@@ -34,16 +33,16 @@ pub fn lists(history: &[Operation]) -> Verdict {
     lists.findings.verdict()
 }
 
-/// What was seen of one list.
+/// The observations of one list.
 #[derive(Default)]
 struct List<'a> {
-    /// The longest that was read, which is the order of its appends.
+    /// The longest version that was read. It defines the order of the appends.
     longest: &'a [Value],
-    /// Who read it.
+    /// Index of the operation that read `longest`.
     by: usize,
-    /// Reads: place, and what they saw.
+    /// The index of each read and the values that it returned.
     reads: Vec<(usize, &'a [Value])>,
-    /// Appends that succeeded.
+    /// Indices of the acknowledged appends.
     acked: Vec<usize>,
 }
 
@@ -91,17 +90,18 @@ impl<'a> Lists<'a> {
         self.history.get(place).map_or(u64::MAX, |op| op.returned)
     }
 
-    /// Each list that was read is a prefix of the longest one; each value was appended to it, and once.
+    /// Checks that every read is a prefix of the longest one, and that each value was appended to this list and occurs
+    /// once.
     fn check_values(&mut self, key: &Key, list: &List<'_>) {
         for (place, values) in &list.reads {
-            // A prefix of the longest shows nothing that the longest doesn't.
+            // Checking the longest read covers all of its prefixes.
             if list.is_prefix(values) && *place != list.by {
                 continue;
             }
             if !list.is_prefix(values) {
                 let at = values.iter().zip(list.longest).take_while(|(one, two)| one == two).count();
                 let (one, two) = (values.get(at), list.longest.get(at));
-                let what = format!("{key}: at {at} operation {place} read {one:?}, but {} read {two:?}", list.by);
+                let what = format!("{key}: at position {at}, operation {place} read {one:?} but operation {} read {two:?}", list.by);
                 self.findings.add("incompatible-order", &[*place, list.by], what);
             }
             let mut seen = BTreeSet::new();
@@ -117,7 +117,7 @@ impl<'a> Lists<'a> {
 
     fn check_value(&mut self, key: &Key, place: usize, value: Value) {
         let Some(writer) = self.writers.get(&value).copied() else {
-            let what = format!("{key}: operation {place} read {value}, which nobody appended");
+            let what = format!("{key}: operation {place} read {value}, which was never appended");
             self.findings.add("phantom-value", &[place], what);
             return;
         };
@@ -126,17 +126,17 @@ impl<'a> Lists<'a> {
             let what = format!("{key}: operation {place} read {value}, which operation {writer} appended to {to}");
             self.findings.add("phantom-value", &[place, writer], what);
         } else if matches!(answer, Answer::Refused(_)) {
-            let what = format!("{key}: operation {place} read {value}, whose append {writer} was refused");
+            let what = format!("{key}: operation {place} read {value}, whose append {writer} was rejected");
             self.findings.add("refused-write-visible", &[place, writer], what);
         }
     }
 
-    /// Each append that had returned when a read was called is in what it read.
+    /// Checks that every read includes all appends that were acknowledged before it was invoked.
     fn check_lost(&mut self, key: &Key, list: &List<'_>) {
         let positions: BTreeMap<Value, usize> = list.longest.iter().zip(0..).map(|(value, at)| (*value, at)).collect();
         let mut acked = list.acked.clone();
         acked.sort_by_key(|place| self.returned(*place));
-        // For each number of appends that returned first: the furthest of them in the list, and which one that is.
+        // For each prefix of `acked`: the highest list position among its appends, and the append at that position.
         let mut furthest: Vec<(usize, usize)> = Vec::with_capacity(acked.len());
         for place in &acked {
             let position = match self.history.get(*place).map(|op| &op.call) {
@@ -146,7 +146,7 @@ impl<'a> Lists<'a> {
             furthest.push(furthest.last().copied().max(Some((position, *place))).unwrap_or_default());
         }
         for (place, values) in &list.reads {
-            // Others are reported, and positions in them are unknown.
+            // A read that is not a prefix has already been reported, and the positions do not apply to it.
             if !list.is_prefix(values) {
                 continue;
             }
@@ -154,19 +154,19 @@ impl<'a> Lists<'a> {
             let before = acked.partition_point(|append| self.returned(*append) < called);
             let last = before.checked_sub(1).and_then(|at| furthest.get(at));
             if let Some((_, lost)) = last.filter(|(position, _)| *position >= values.len()) {
-                let what = format!("{key}: operation {place} doesn't show append {lost}, which had returned before");
+                let what = format!("{key}: operation {place} is missing append {lost}, which was acknowledged earlier");
                 self.findings.add("lost-write", &[*place, *lost], what);
             }
         }
     }
 
-    /// The graph of what must stand before what: its first nodes are the operations.
+    /// Builds the dependency graph and reports its cycles. The first nodes of the graph are the operations.
     fn check_cycles(&mut self, keys: &Keys<'_>) {
         let mut graph = Graph::new(self.history.len());
         for list in keys.values() {
             let appends: Vec<Option<usize>> =
                 list.longest.iter().map(|value| self.writers.get(value).copied()).collect();
-            // Behind all that was read stand the appends that succeeded and that no read shows yet.
+            // Acknowledged appends that no read observed come after all observed ones.
             let end = graph.add_node();
             let shown: BTreeSet<usize> = appends.iter().copied().flatten().collect();
             for append in list.acked.iter().filter(|append| !shown.contains(append)) {
@@ -189,13 +189,13 @@ impl<'a> Lists<'a> {
         }
         self.add_real_time(&mut graph);
         for cycle in graph.cycles() {
-            let what = format!("operations {cycle:?} must each stand before the next, and the last before the first");
+            let what = format!("operations {cycle:?} form a dependency cycle");
             self.findings.add("cycle", &cycle, what);
         }
     }
 
-    /// Real time in O(n log n): a chain of moments at which something returned. An operation stands before its own
-    /// moment, and the last moment before its call stands before it.
+    /// Adds real-time edges in O(n log n), using a chain with one node per completion. An operation precedes its own
+    /// completion, and follows the last completion before its invocation.
     fn add_real_time(&self, graph: &mut Graph) {
         let ops = self.history.iter().enumerate().filter(|(_, op)| is_list(&op.call));
         let mut moments: Vec<(u64, usize)> =

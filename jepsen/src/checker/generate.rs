@@ -1,7 +1,8 @@
-//! Good histories to prove the checkers with: a cluster that is one mutex, and clients that act on it at random. Each
-//! operation takes effect at one moment between its call and its answer, so there is an order that explains it.
+//! Generates valid histories for testing the checkers. Random clients operate on an in-memory store, and each operation
+//! takes effect atomically between its invocation and its response, so the history is linearizable.
 //!
-//! Invariant: the same seed and shape make the same history. It imitates no real cluster and no real workload.
+//! Invariant: the same seed and [`HistoryConfig`] give the same history. The generator does not model a real cluster or
+//! workload.
 
 mod mutate;
 
@@ -12,22 +13,22 @@ use super::wgl::CONFLICT;
 use crate::history::{Answer, Call, Key, Operation, Value};
 use crate::random::Random;
 
-/// What a generated history is like.
+/// Parameters of a generated history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// How many operations.
+    /// Total number of operations.
     pub operations: usize,
-    /// How many clients at once.
+    /// Number of concurrent clients.
     pub processes: u32,
-    /// How many registers, and how many lists, at once.
+    /// Number of registers, and of lists, in use at a time.
     pub keys: usize,
-    /// After so many operations other registers and lists take their place, so that lists stay short.
+    /// Number of operations after which fresh keys are used, so that lists stay short.
     pub span: usize,
-    /// How often operations are on registers, on lists, and on the set, relative to each other.
+    /// Relative frequencies of register, list and set operations.
     pub weights: [usize; 3],
-    /// How many answers of a thousand are unknown.
+    /// Operations per thousand whose outcome is unknown.
     pub unknown: usize,
-    /// How many operations of a thousand are refused without a reason of their own.
+    /// Operations per thousand that are rejected regardless of the state, as if there were no leader.
     pub refused: usize,
 }
 
@@ -37,7 +38,7 @@ impl Default for Shape {
     }
 }
 
-/// A good history: every checker has to pass it.
+/// Generates a valid history, which every checker must accept.
 #[must_use]
 pub fn generate(seed: u64, shape: &Shape) -> Vec<Operation> {
     let mut world =
@@ -51,7 +52,7 @@ pub fn generate(seed: u64, shape: &Shape) -> Vec<Operation> {
 enum Fate {
     Answered,
     Refused,
-    /// No answer, and it takes effect while the client waits, later, or never.
+    /// The client gets no response. The operation takes effect while the client waits, later, or never.
     Lost,
 }
 
@@ -65,7 +66,7 @@ struct Open {
 struct Client {
     process: u32,
     open: Option<Open>,
-    /// What it read last: to base a Cas on.
+    /// The last register read (key, value, revision), which the next CAS is based on.
     read: Option<(Key, Value, u64)>,
 }
 
@@ -81,13 +82,13 @@ struct World {
     members: Vec<Value>,
     clients: Vec<Client>,
     next_process: u32,
-    /// Without an answer, and may still take effect.
+    /// Timed-out calls that may still take effect.
     late: Vec<Call>,
     history: Vec<Operation>,
 }
 
 impl World {
-    /// A client does the next thing. False: all is done.
+    /// Advances one random client by one step. Returns `false` when the history is complete.
     fn step(&mut self) -> bool {
         self.clock += 1 + self.random.index(1000) as u64;
         if self.random.per_mille(250) && !self.late.is_empty() {
@@ -170,7 +171,7 @@ impl World {
         self.last_value
     }
 
-    /// An open operation takes effect, or is answered after that.
+    /// Advances an in-flight operation: first applies it, then on a later step records its response.
     fn proceed(&mut self, client: &mut Client, mut open: Open) {
         let Some(call) = self.history.get(open.place).map(|op| op.call.clone()) else { return };
         let answer = match (open.fate, open.answer.take()) {
@@ -200,7 +201,7 @@ impl World {
         }
     }
 
-    /// The one moment at which an operation takes effect.
+    /// Applies a call atomically. This is the operation's linearization point.
     fn apply(&mut self, call: &Call) -> Answer {
         match call {
             Call::Read(key) => {

@@ -1,9 +1,11 @@
-//! Judges of histories. Pure, and proven by themselves: generated good histories pass, mutated ones don't, and on tiny
-//! ones the search agrees with another's. They know nothing of servers, faults or files.
+//! History checkers. They are pure and independent of servers, faults and files. Their own tests require that generated
+//! valid histories pass, that mutated ones fail, and that the search agrees with independent implementations on small
+//! histories.
 //!
-//! Invariant: [`Verdict::Valid`] is said only after something was judged; what can't be judged is [`Verdict::Unknown`].
-//! "Before" is always strict: an operation that is called in the nanosecond in which another returns is concurrent with
-//! it.
+//! Invariant: a checker returns [`Verdict::Valid`] only if it examined something. Otherwise it returns
+//! [`Verdict::Unknown`].
+//!
+//! "Before" is always strict: an operation invoked in the nanosecond in which another returns is concurrent with it.
 
 pub mod append;
 pub mod generate;
@@ -19,8 +21,8 @@ use std::collections::BTreeMap;
 
 use crate::history::{Anomaly, Call, Operation, Value, Verdict};
 
-/// Judges a history by each checker that has an answered operation to judge. A history in which nothing was answered
-/// gets one verdict, `("history", Unknown)`: an empty run is no pass.
+/// Runs every checker for which the history has a successful operation. A history without any gets the single verdict
+/// `("history", Unknown)`, so an empty run does not pass.
 #[must_use]
 pub fn check(history: &[Operation]) -> Vec<(&'static str, Verdict)> {
     let mut verdicts = Vec::new();
@@ -57,13 +59,13 @@ fn is_set(call: &Call) -> bool {
     matches!(call, Call::Add(_) | Call::Remove(_) | Call::ReadSet)
 }
 
-/// The verdict on a history without any answered operation of a kind.
+/// Returns the verdict for a history that has no successful operation of the given kind.
 fn nothing(kind: &str) -> Verdict {
-    Verdict::Unknown(format!("no {kind} was answered: there is nothing to judge"))
+    Verdict::Unknown(format!("nothing to check: no {kind} succeeded"))
 }
 
-/// Which operation wrote each value. `Err` if two did: values are what tells writes apart, so such a history can't be
-/// judged.
+/// Maps each written value to the index of the operation that wrote it. Returns `Err` if two operations write the same
+/// value, because the checkers identify writes by value.
 fn writers(history: &[Operation], written: impl Fn(&Call) -> Option<Value>) -> Result<BTreeMap<Value, usize>, Verdict> {
     let mut writers = BTreeMap::new();
     for (place, op) in history.iter().enumerate() {
@@ -75,7 +77,7 @@ fn writers(history: &[Operation], written: impl Fn(&Call) -> Option<Value>) -> R
     Ok(writers)
 }
 
-/// Anomalies as they are found. A cluster that is broken enough has one in each operation: most are only counted.
+/// Collects anomalies. A badly broken cluster can produce one per operation, so those beyond a limit are only counted.
 #[derive(Default)]
 struct Findings {
     anomalies: Vec<Anomaly>,

@@ -1,15 +1,15 @@
-//! The set, member by member: each is added once and removed at most once, so it is absent, then present, then absent.
-//! It doesn't look at revisions, and not at several members at once (`snapshots` does).
+//! Checks the set one member at a time. A member is added once and removed at most once, so it must be absent, then
+//! present, then absent. This checker ignores revisions and relations between members; [`super::snapshots`] covers
+//! those.
 //!
-//! Invariant: a member is called lost or resurrected only if no moment of its add and its remove explains all reads of
-//! it.
+//! Invariant: a member is reported as lost or resurrected only if no timing of its add and remove explains all reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Findings, is_set, nothing, writers};
 use crate::history::{Answer, Call, Operation, Value, Verdict};
 
-/// Do all reads of the set agree with what was added and removed, and with real time?
+/// Checks that every read of the set is consistent with the adds, the removes and real time.
 #[must_use]
 pub fn set(history: &[Operation]) -> Verdict {
     if !history.iter().any(|op| op.is_done() && is_set(&op.call)) {
@@ -26,32 +26,32 @@ pub fn set(history: &[Operation]) -> Verdict {
     state.findings.verdict()
 }
 
-/// Something that holds for reads that are called after a moment.
+/// A fact about a member that holds for all reads invoked after a given time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fact {
-    /// It was added.
+    /// The member has been added.
     Added,
-    /// A remove of it was called.
+    /// A remove of the member has been invoked.
     Removing,
 }
 
-/// A sweep over the reads by their call, with what each must show.
+/// Visits the reads in invocation order and tracks which members each must contain.
 #[derive(Default)]
 struct Sweep<'a> {
     history: &'a [Operation],
     adds: BTreeMap<Value, usize>,
-    /// When the first remove was called that may have taken effect.
+    /// Invocation time of each member's first remove that may have taken effect.
     removes: BTreeMap<Value, u64>,
     facts: BTreeSet<(u64, Fact, Value)>,
-    /// Was added, and no remove was called: must be shown.
+    /// Members that were added and have no remove invoked yet. Reads must contain them.
     present: BTreeMap<Value, usize>,
-    /// Was added, and a remove was called: may be shown, until it wasn't.
+    /// Members that were added and have a remove invoked. Reads may contain them until they are known to be gone.
     leaving: BTreeMap<Value, usize>,
-    /// A remove was called before it was known to be added.
+    /// Members with a remove invoked, possibly before they were known to be added.
     removing: BTreeSet<Value>,
-    /// From when on it is known to be gone, and by what.
+    /// The time from which each member is known to be gone, and the operation that proves it.
     gone: BTreeMap<Value, (u64, usize)>,
-    /// Who is the first known to have seen it.
+    /// The earliest time at which each member is known to have been added, and the operation that proves it.
     seen: BTreeMap<Value, (u64, usize)>,
     findings: Findings,
 }
@@ -100,7 +100,7 @@ impl Sweep<'_> {
             if let Answer::Set { members: listed, .. } = &op.answer
                 && listed.len() > members.len()
             {
-                self.findings.add("duplicate", &[place], format!("operation {place} shows a member twice"));
+                self.findings.add("duplicate", &[place], format!("operation {place} returned a member twice"));
             }
             self.check_absent(place, op, &members);
             self.check_present(place, op, &members);
@@ -119,16 +119,16 @@ impl Sweep<'_> {
         };
     }
 
-    /// What isn't shown, though it must be; and what is known to be gone for this reason.
+    /// Reports required members that a read lacks, and records members whose absence proves that they were removed.
     fn check_absent(&mut self, place: usize, op: &Operation, members: &BTreeSet<Value>) {
         for (value, by) in self.present.iter().filter(|(value, _)| !members.contains(value)) {
-            // A remove that is called before the read returns may stand before it.
+            // A remove that was invoked before the read returned may be ordered before the read.
             if self.removes.get(value).is_some_and(|called| *called <= op.returned) {
                 let gone = self.gone.entry(*value).or_insert((op.returned, place));
                 *gone = (*gone).min((op.returned, place));
                 continue;
             }
-            let what = format!("operation {place} doesn't show {value}, which operation {by} added or saw before");
+            let what = format!("operation {place} is missing {value}, which operation {by} added or read earlier");
             self.findings.add("lost-add", &[place, *by], what);
         }
         for value in self.leaving.keys().filter(|value| !members.contains(value)) {
@@ -139,25 +139,25 @@ impl Sweep<'_> {
         self.leaving.retain(|value, _| gone.get(value).is_none_or(|(since, _)| *since >= op.called));
     }
 
-    /// What is shown, though it was never added, not yet, or is gone.
+    /// Reports members in a read that were never added, were not added yet, or were already removed.
     fn check_present(&mut self, place: usize, op: &Operation, members: &BTreeSet<Value>) {
         for value in members {
             let Some((add, adding)) = self.adds.get(value).and_then(|add| Some((*add, self.history.get(*add)?))) else {
-                let what = format!("operation {place} shows {value}, which nobody added");
+                let what = format!("operation {place} read {value}, which was never added");
                 self.findings.add("phantom-value", &[place], what);
                 continue;
             };
             if matches!(adding.answer, Answer::Refused(_)) {
-                let what = format!("operation {place} shows {value}, whose add {add} was refused");
+                let what = format!("operation {place} read {value}, whose add {add} was rejected");
                 self.findings.add("refused-write-visible", &[place, add], what);
                 continue;
             }
             if adding.called > op.returned {
-                let what = format!("operation {place} shows {value}, whose add {add} was called later");
+                let what = format!("operation {place} read {value}, whose add {add} was invoked later");
                 self.findings.add("phantom-value", &[place, add], what);
             }
             if let Some((since, by)) = self.gone.get(value).filter(|(since, _)| *since < op.called) {
-                let what = format!("operation {place} shows {value}, which was gone at {since} by operation {by}");
+                let what = format!("operation {place} read {value}, which operation {by} showed to be removed at time {since}");
                 self.findings.add("resurrected", &[place, *by], what);
             }
             let first = self.seen.get(value).copied();

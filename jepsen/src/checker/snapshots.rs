@@ -1,19 +1,20 @@
-//! Reads of lists and of the set against their revision: "the answer reflects every change up to this revision and none
-//! after it", of all lists that it names at once. Registers and real time are the business of `witness`.
+//! Checks that list and set reads are snapshots: a read reflects every change up to its revision and none after it,
+//! across all lists that it requests. [`super::witness`] checks registers and real time.
 //!
-//! Invariant: only writes that succeeded are judged by their revision; those of unknown outcome may show or not.
+//! Invariant: only acknowledged writes are checked by revision. A write with an unknown outcome may be visible or not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Findings, nothing};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
-/// Does each read of lists and of the set show exactly the changes up to its revision, lists in the order of revisions?
+/// Checks that each list or set read contains exactly the changes up to its revision, with list values in revision
+/// order.
 #[must_use]
 pub fn snapshots(history: &[Operation]) -> Verdict {
     let is_read = |op: &Operation| matches!(op.call, Call::ReadLists(_) | Call::ReadSet);
     if !history.iter().any(|op| op.is_done() && is_read(op)) {
-        return nothing("read of lists or of the set");
+        return nothing("list or set read");
     }
     let mut findings = Findings::default();
     check_lists(history, &mut findings);
@@ -21,7 +22,7 @@ pub fn snapshots(history: &[Operation]) -> Verdict {
     findings.verdict()
 }
 
-/// Revision and place of a write that succeeded.
+/// The revision and history index of an acknowledged write.
 type Change = (u64, usize);
 
 fn check_lists(history: &[Operation], findings: &mut Findings) {
@@ -48,7 +49,7 @@ fn check_lists(history: &[Operation], findings: &mut Findings) {
     }
 }
 
-/// Compares the appends that a read shows of a list with those up to its revision.
+/// Compares the appends that a read observed in one list with the appends up to the read's revision.
 fn check_list((place, own, key): (usize, u64, &Key), shown: &[Change], due: &[Change], findings: &mut Findings) {
     if shown == due {
         return;
@@ -88,7 +89,7 @@ fn check_set(history: &[Operation], findings: &mut Findings) {
         match removes.get(value) {
             None => events.push((*revision, *value, true)),
             Some(Some((removed, _))) => events.extend([(*revision, *value, true), (*removed, *value, false)]),
-            // Nobody knows until when it is there.
+            // The outcome of the remove is unknown, so no read is required to contain this member.
             Some(None) => {}
         }
     }

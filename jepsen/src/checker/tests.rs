@@ -1,5 +1,5 @@
-//! The checkers' own proof: good histories pass, each kind of wrong one is found, other searches agree, and failures
-//! that other systems had are called by their names.
+//! Tests of the checkers: valid histories pass, every kind of mutation is detected, independent searches agree, and
+//! failures known from other systems are classified correctly.
 
 mod agreement;
 mod fixtures;
@@ -38,7 +38,7 @@ fn shape_of(seed: u64) -> Shape {
     }
 }
 
-/// Calls it with each number, on two threads.
+/// Calls `test` with every number below `count`, on two threads.
 fn each(count: u64, test: impl Fn(u64) + Sync) {
     std::thread::scope(|scope| {
         for half in 0..2 {
@@ -48,13 +48,14 @@ fn each(count: u64, test: impl Fn(u64) + Sync) {
     });
 }
 
-/// How many: with `FAIRLEAD_LARGE_CHECKS` set, which wants a release build and takes a minute, a large number.
+/// Returns `large` if `FAIRLEAD_LARGE_CHECKS` is set, otherwise `small`. The large checks take a minute in a release
+/// build.
 fn scaled(small: u64, large: u64) -> u64 {
     if std::env::var_os("FAIRLEAD_LARGE_CHECKS").is_some() { large } else { small }
 }
 
 #[test]
-fn good_histories_pass() {
+fn valid_histories_pass() {
     each(10_000, |seed| {
         let history = generate(seed, &shape_of(seed));
         assert_eq!(history.len(), 30);
@@ -65,7 +66,7 @@ fn good_histories_pass() {
 }
 
 #[test]
-fn mutations_are_found() {
+fn detects_every_mutation() {
     let mut table = Vec::new();
     for mutation in Mutation::ALL {
         let weights = match mutation {
@@ -85,7 +86,7 @@ fn mutations_are_found() {
                 let Some(mutant) = mutate(&generate(seed, &shape), mutation, seed) else { continue };
                 mutants += 1;
                 let checkers = broken_by(&mutant);
-                assert!(!checkers.is_empty(), "{mutation:?} with seed {seed} was not found: {mutant:#?}");
+                assert!(!checkers.is_empty(), "{mutation:?} with seed {seed} was not detected: {mutant:#?}");
                 let mut found = found.lock().unwrap();
                 checkers.iter().for_each(|checker| *found.0.entry(checker).or_default() += 1);
             }
@@ -94,7 +95,7 @@ fn mutations_are_found() {
             found.2 += seed / 2;
         });
         let found = found.into_inner().unwrap();
-        assert!(found.1 * 2 > found.2, "{mutation:?} was possible in {} of {} histories only", found.1, found.2);
+        assert!(found.1 * 2 > found.2, "{mutation:?} was applicable to only {} of {} histories", found.1, found.2);
         table.push((mutation, found));
     }
     let checkers = ["witness", "wgl", "append", "set", "snapshots"];
@@ -111,7 +112,7 @@ fn mutations_are_found() {
     }
 }
 
-/// The last read of which another one of the same key long before had another value gets that value.
+/// Makes a read near the end stale by giving it the different result of a much earlier read of the same key.
 fn with_a_stale_read(mut history: Vec<Operation>) -> Vec<Operation> {
     let late = (0..history.len()).rev().find_map(|late| {
         let old = (0..late).rev().skip(100).take(100_000).find(|old| {
@@ -152,7 +153,7 @@ fn check_many(operations: usize) {
         if name.contains("register") {
             let start = Instant::now();
             assert_eq!(wgl::registers(&history), Verdict::Valid);
-            eprintln!("    of that wgl {:.1} s", start.elapsed().as_secs_f64());
+            eprintln!("    wgl alone {:.1} s", start.elapsed().as_secs_f64());
             let start = Instant::now();
             let verdict = wgl::registers(&with_a_stale_read(history));
             assert_eq!(kinds(&verdict), ["not-linearizable"], "{verdict:?}");
@@ -162,13 +163,13 @@ fn check_many(operations: usize) {
 }
 
 #[test]
-fn many_operations_are_checked() {
+fn checks_large_histories() {
     check_many(scaled(50_000, 1_000_000) as usize);
 }
 
 #[test]
-fn wrong_histories_end_the_search_soon() {
-    // All at once on one register, where a conflict may have many reasons.
+fn search_stays_within_budget_on_invalid_histories() {
+    // High concurrency on one register, so that a conflict has many possible causes.
     let kinds = [Mutation::StaleRead, Mutation::ReadWentBack, Mutation::CasOnOldRevision, Mutation::Phantom];
     let slowest = Mutex::new((0, 0, 0.0));
     each(scaled(200, 5_000), |seed| {
@@ -186,6 +187,6 @@ fn wrong_histories_end_the_search_soon() {
         slowest.2 = seconds.max(slowest.2);
     });
     let (all, broken, seconds) = slowest.into_inner().unwrap();
-    eprintln!("wgl finds {broken} of {all} wrong histories of 500 operations; the slowest takes {seconds:.3} s");
+    eprintln!("wgl rejected {broken} of {all} invalid histories of 500 operations; the slowest took {seconds:.3} s");
     assert!(broken > all / 2);
 }

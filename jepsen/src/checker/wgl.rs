@@ -1,10 +1,13 @@
-//! Linearizability of registers by values alone: the search of Wing and Gong with Lowe's memory of (set of placed
-//! operations, state), register by register, as linearizability is local. It doesn't look at revisions, so that it
-//! would catch a cluster that lies consistently in those as well.
+//! The WGL linearizability checker for registers: Wing and Gong's search with Lowe's memoization of (placed operations,
+//! state). An operation is *placed* when it is appended to the candidate linearization. Linearizability is a local
+//! property, so each register is checked separately. Only values are used, so the checker also catches a cluster whose
+//! revisions are wrong but self-consistent.
 //!
-//! Values are unique, so a state that was left never comes back. That rules out nearly all choices at once; where no
-//! Cas was refused for a conflict the search never goes back at all. Invariant: a choice is left out only if it can't
-//! lead to an order, or if another one leads to an order whenever it does.
+//! Values are unique, so a register never returns to an earlier state. This prunes almost all choices: unless a CAS was
+//! rejected with a conflict, the search never backtracks.
+//!
+//! Invariant: a choice is pruned only if it cannot lead to a linearization, or if another choice leads to one whenever
+//! it does.
 
 mod plan;
 mod stuck;
@@ -18,22 +21,22 @@ use self::stuck::{Stuck, Why};
 use super::{Findings, is_register, nothing};
 use crate::history::{Call, Key, Operation, Verdict};
 
-/// How the reason of a refused Cas begins that found another value. Those refused for another reason say nothing.
+/// Prefix of the rejection reason of a CAS that found a different value. Other rejections reveal nothing about the
+/// state.
 pub const CONFLICT: &str = "conflict";
-/// How many placements of one register are tried before the search is given up.
+/// Maximum number of search steps per register.
 pub const BUDGET: u64 = 20_000_000;
-/// Below this many operations threads cost more than they save.
+/// Minimum history length for a parallel search. Below it, threads cost more than they save.
 const WORTH_THREADS: usize = 5_000;
 
-/// Is there, for each register, an order of its operations in which each finds what it found and none is placed before
-/// one that had returned when it was called? [`Verdict::Unknown`] names the registers whose search was given up after
-/// [`BUDGET`] steps.
+/// Checks that each register's operations have an order that explains every response and respects real time. Returns
+/// [`Verdict::Unknown`] with the registers whose search exceeded [`BUDGET`] steps.
 #[must_use]
 pub fn registers(history: &[Operation]) -> Verdict {
     registers_within(history, BUDGET)
 }
 
-/// [`registers`] with another budget of steps for each register.
+/// Like [`check_registers`], with a custom limit of steps per register.
 #[must_use]
 pub fn registers_within(history: &[Operation], budget: u64) -> Verdict {
     let mut keys: BTreeMap<&Key, Vec<usize>> = BTreeMap::new();
@@ -98,36 +101,38 @@ enum Outcome {
     Unknown(String),
 }
 
-/// Where the search is, as far as it can't be told from the trail.
+/// The part of the search state that is saved for backtracking, because it cannot be restored from the trail.
 #[derive(Clone)]
 struct Cursor {
     state: State,
-    /// Of the set of placed operations.
+    /// Hash of the set of placed operations, excluding spares.
     hash: u128,
-    /// The next event. If it is a return, its operation isn't placed: nothing that is called later may be placed now.
+    /// Index of the next event. If it is a return, its operation is not placed yet, so no operation invoked later may
+    /// be placed.
     event: usize,
-    /// Called, must be placed, isn't yet.
+    /// Required operations that have been invoked but not placed.
     pending: Vec<u32>,
-    /// How many of `spare` are placed.
+    /// Number of the plan's `spare_writes` that are placed.
     spare: usize,
-    /// The first of `by_returned`, of `named`, and of `conflicts` that isn't placed.
+    /// Indices of the first unplaced entry of the plan's `by_returned`, `referenced_blocks` and `conflicts`.
     block: usize,
     named: usize,
     conflict: usize,
 }
 
+/// A choice point that the search can backtrack to.
 struct Frame {
     cursor: Cursor,
     trail: usize,
     choices: Vec<u32>,
 }
 
-/// The stuck place with the most operations placed.
+/// The dead end with the most placed operations, kept for the error report.
 struct Best {
     placed: usize,
     cursor: Cursor,
     last: Vec<u32>,
-    /// A block that could be next by its call alone, and one that has to stand before it.
+    /// A block whose write is pending, and another block that must precede it.
     late: Option<(u32, u32)>,
 }
 
@@ -137,19 +142,20 @@ enum Next {
     Stuck,
 }
 
-/// INVARIANT: ids, states and blocks are those of the plan, so indexing by them can't fail.
+/// The search over one register. Invariant: IDs, states and blocks come from the plan, so indexing by them cannot fail.
 struct Search<'a> {
     plan: &'a Plan,
     at: Cursor,
     placed: Vec<bool>,
-    /// By state: reads of it, and Cas that found it, which aren't placed.
+    /// Per state: the number of unplaced reads, and of unplaced required CAS operations, that observed it.
     reads: Vec<u32>,
     cas: Vec<u32>,
     trail: Vec<u32>,
     frames: Vec<Frame>,
-    /// Sets and states that lead nowhere, or are being tried, with how few of `spare` placed: fewer would be better.
-    /// Sets are of what must be placed or is named, by a hash of 128 bits: that two of the at most 2^25 of a search
-    /// meet is less likely than a memory error.
+    /// The (placed set, state) pairs that failed or are being tried, each with the fewest spare writes used to reach
+    /// it. A visit with fewer is still worth trying. A set covers the required and the referenced operations and is
+    /// stored as a 128-bit hash: a collision among the at most 2^25 sets of a search is less likely than a memory
+    /// error.
     seen: BTreeMap<(u128, State), usize>,
     best: Option<Best>,
 }
@@ -175,8 +181,8 @@ impl<'a> Search<'a> {
         for _ in 0..budget {
             self.settle();
             if self.at.event == self.plan.events.len() {
-                // All that is left are unknown writes which must be placed because they were found. They can't be left:
-                // what found them is placed.
+                // Only required writes with an unknown outcome have no return event. None of them can be unplaced,
+                // because the operations that observed them are placed.
                 return Outcome::Fits;
             }
             match self.next() {
@@ -193,11 +199,11 @@ impl<'a> Search<'a> {
                 }
             }
         }
-        Outcome::Unknown(format!("given up after {budget} steps with {} operations", self.plan.ops.len()))
+        Outcome::Unknown(format!("gave up after {budget} steps with {} operations", self.plan.ops.len()))
     }
 
-    /// Takes all calls up to the next return, and places what changes nothing and finds what it must. Placing these as
-    /// early as possible is always right: it stands in nobody's way.
+    /// Consumes all invocations up to the next unplaced return, and places the reads and conflicts that match the
+    /// current state. They do not change the state, so placing them as early as possible is always safe.
     fn settle(&mut self) {
         let plan = self.plan;
         loop {
@@ -254,7 +260,7 @@ impl<'a> Search<'a> {
             return Next::Place(*id);
         }
         choices.sort_unstable_by_key(|id| self.plan.blocks[block(id) as usize].min_returned);
-        // What settle() left of conflicts needs another state than this one.
+        // Conflicts that are still pending need a different state, which an optional write may provide.
         if pending.clone().any(|id| matches!(self.plan.ops[id as usize].kind, Kind::Conflict(_))) {
             self.add_spares(&mut choices);
         }
@@ -266,7 +272,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// It wasn't here before with as many writes to spare. The values that nobody names are all the same state.
+    /// Records the current position, and returns whether it is new or was only reached with more spare writes used. All
+    /// unreferenced values count as the same state.
     fn is_new(&mut self) -> bool {
         let writer = self.at.state.checked_sub(1).and_then(|id| self.plan.ops.get(id as usize));
         let state = if writer.is_some_and(Op::is_spare) { plan::NEVER } else { self.at.state };
@@ -276,7 +283,8 @@ impl<'a> Search<'a> {
         is_new
     }
 
-    /// A block that isn't begun and has an operation which returned before one of this block was called.
+    /// Returns an unstarted block that must precede `block`, because one of its operations returned before an operation
+    /// of `block` was invoked.
     fn predecessor(&self, block: u32) -> Option<u32> {
         let rest = self.plan.by_returned.get(self.at.block..).unwrap_or_default();
         let first = rest.iter().copied().find(|other| *other != block && !self.is_begun(*other));
@@ -284,10 +292,12 @@ impl<'a> Search<'a> {
         first.filter(|other| self.plan.blocks[*other as usize].min_returned < max_called)
     }
 
-    /// If there is any order from here, there is one that begins with this block, which has no [`Self::predecessor`]:
-    /// take the block out of it and put it first. Real time allows that. What it was put before finds its own blocks'
-    /// states as before. Only conflicts could mind: those that stood before the block's end, and those that stood right
-    /// behind it and now stand behind another block, which they name.
+    /// Returns whether `block`, which has no [`Self::predecessor`], can be placed next without trying alternatives.
+    ///
+    /// Take any valid order from here and move the block to the front. Real time allows this, and the other blocks
+    /// still observe their own states. Only conflicts can become invalid: those that came before the end of the block,
+    /// and those that came directly after it and now follow a block whose value they expect. This function rules out
+    /// both.
     fn is_safe(&self, block: u32) -> bool {
         let me = &self.plan.blocks[block as usize];
         let conflict = self.plan.conflicts.get(self.at.conflict);
@@ -299,8 +309,8 @@ impl<'a> Search<'a> {
         first.is_none_or(|other| self.plan.blocks[*other as usize].max_called > me.min_returned)
     }
 
-    /// Writes that may be placed or not are of use to conflicts only, and right before these. Among those that nobody
-    /// names a Cas comes first, as it can't be of use in another state, and then one is as good as another.
+    /// Adds optional writes to `choices`. They are only useful directly before a conflict. Among the unreferenced ones,
+    /// a CAS is preferred because it is useless in any other state; the plain writes are interchangeable.
     fn add_spares(&self, choices: &mut Vec<u32>) {
         let now = self.plan.events.get(self.at.event).map_or(0, |event| event.time);
         let can = |id: u32| !self.placed[id as usize] && self.plan.ops[id as usize].called <= now;
@@ -345,7 +355,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Goes back to the last place with a choice that wasn't tried, and tries it. False: there is none.
+    /// Returns to the latest choice point with an untried choice and places it. Returns `false` if there is none.
     fn retry(&mut self) -> bool {
         while let Some(frame) = self.frames.last_mut() {
             for id in self.trail.drain(frame.trail..) {
@@ -394,7 +404,7 @@ impl<'a> Search<'a> {
             pending: cursor.pending.iter().map(place).collect(),
             last: last.iter().map(place).collect(),
         };
-        // Reads of the state that were called before the next return are placed, so the last one isn't, if any.
+        // Reads of this state that were invoked before the next return are placed, so only later ones can be unplaced.
         let is_late = |called: u64| self.plan.events.get(cursor.event).is_some_and(|event| called > event.time);
         let reads = ops.iter().filter(|op| op.kind == Kind::Read(cursor.state) && is_late(op.called));
         let cas = ops.iter().filter(|op| op.must && op.kind == Kind::Cas(cursor.state));
@@ -418,7 +428,7 @@ fn skip(from: usize, list: &[u32], done: impl Fn(u32) -> bool) -> usize {
     from + rest.iter().take_while(|id| done(**id)).count()
 }
 
-/// SplitMix64's mixing function: a number that looks random for each.
+/// SplitMix64's mixing function, which maps each input to a pseudorandom number.
 fn mix(seed: u64) -> u64 {
     let mut z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,18 +1,17 @@
-//! The revisions of answers as a witness: they say in which order everything happened, so that order is simply
-//! verified, in O(n log n). Registers are replayed in it; that it respects real time is checked for all operations of
-//! any kind.
+//! Checks a history using its revisions as a witness of the order of operations. Verifying a given order needs no
+//! search and takes O(n log n). Registers are replayed in that order, and real time is checked for operations of every
+//! kind.
 //!
-//! Invariant: if this says [`Verdict::Valid`], ordering by revision is a linearization of the registers, except that it
-//! doesn't judge refused operations (the search in `wgl` does).
+//! Invariant: [`Verdict::Valid`] means that the revision order is a linearization of the registers. Rejected operations
+//! are not checked here; [`super::wgl`] covers them.
 
 use std::collections::BTreeMap;
 
 use super::{Findings, nothing, writers};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
-/// Verifies the order that the answers' revisions claim: no revision twice, each Cas found the newest write, each read
-/// saw the newest write up to its own revision, and nothing has an older revision than what had returned when it was
-/// called.
+/// Verifies the revision order: no revision is used twice, each CAS matched the latest write, each read saw the latest
+/// write up to its own revision, and no operation has an older revision than one that returned before it was invoked.
 #[must_use]
 pub fn registers(history: &[Operation]) -> Verdict {
     if !history.iter().any(Operation::is_done) {
@@ -36,21 +35,21 @@ pub fn registers(history: &[Operation]) -> Verdict {
     witness.findings.verdict()
 }
 
-/// Up to which revision something returned, and what.
+/// The highest revision among some operations, and the index of the operation that has it.
 type Newest = Option<(u64, usize)>;
 
 struct Witness<'a> {
     history: &'a [Operation],
     writers: BTreeMap<Value, usize>,
-    /// By place: the revision of a write, if it is known to have taken effect. Those of unknown outcome are learned
-    /// from what found their value.
+    /// By history index: the revision of each write that is known to have taken effect. For a write with an unknown
+    /// outcome, it is inferred from the operations that observed its value.
     revisions: Vec<Option<u64>>,
-    /// By place: somebody found this write's value.
+    /// By history index: whether any operation observed this write's value.
     seen: Vec<bool>,
     findings: Findings,
 }
 
-/// What an operation found: a value and the revision that wrote it.
+/// Returns the key, value and write revision that a read or a successful CAS observed.
 fn found(op: &Operation) -> Option<(&Key, Value, u64)> {
     match (&op.call, &op.answer) {
         (Call::Read(key), Answer::Value { value: Some((value, revision)), .. }) => Some((key, *value, *revision)),
@@ -60,8 +59,8 @@ fn found(op: &Operation) -> Option<(&Key, Value, u64)> {
 }
 
 impl<'a> Witness<'a> {
-    /// Looks up the writer of each value that was found; learns which writes of unknown outcome took effect, and when.
-    /// Tells which operations may be replayed: the others are reported already.
+    /// Looks up the writer of each observed value, which reveals whether and when writes with unknown outcomes took
+    /// effect. Returns which operations can be replayed; the others have been reported as anomalies.
     fn learn(&mut self) -> Vec<bool> {
         let mut sound = vec![true; self.history.len()];
         for ((place, op), sound) in self.history.iter().enumerate().zip(&mut sound) {
@@ -83,7 +82,7 @@ impl<'a> Witness<'a> {
         (value, revision): (Value, u64),
     ) -> Result<(), (&'static str, Option<usize>, String)> {
         let Some(writer) = self.writers.get(&value).copied() else {
-            return Err(("phantom-value", None, "which nobody wrote".to_owned()));
+            return Err(("phantom-value", None, "which was never written".to_owned()));
         };
         let Some(write) = self.history.get(writer) else { return Ok(()) };
         let at = match &write.call {
@@ -94,10 +93,10 @@ impl<'a> Witness<'a> {
             return Err(("phantom-value", Some(writer), format!("which operation {writer} wrote to {at}")));
         }
         if matches!(write.answer, Answer::Refused(_)) {
-            return Err(("refused-write-visible", Some(writer), format!("whose write {writer} was refused")));
+            return Err(("refused-write-visible", Some(writer), format!("whose write {writer} was rejected")));
         }
         if op.revision().is_some_and(|own| own < revision) {
-            let what = format!("of revision {revision}, which its own revision doesn't reflect yet");
+            let what = format!("of revision {revision}, which is newer than the operation's own revision");
             return Err(("phantom-value", Some(writer), what));
         }
         let Some(known) = self.revisions.get_mut(writer) else { return Ok(()) };
@@ -124,7 +123,7 @@ impl<'a> Witness<'a> {
         }
     }
 
-    /// Compares what each operation found with the newest write before it.
+    /// Compares the value that each operation observed with the latest write before it.
     fn replay(&mut self, sound: &[bool]) {
         let mut writes: BTreeMap<&Key, Vec<(u64, usize, Value)>> = BTreeMap::new();
         for (place, (op, revision)) in self.history.iter().zip(&self.revisions).enumerate() {
@@ -154,7 +153,7 @@ impl<'a> Witness<'a> {
     fn report_replay(&mut self, place: usize, op: &Operation, newest: Newest) {
         let has = found(op).map_or_else(|| "nothing".to_owned(), |(_, value, of)| format!("{value} of revision {of}"));
         let missed =
-            newest.map_or_else(String::new, |(of, write)| format!(" and not operation {write} of revision {of}"));
+            newest.map_or_else(String::new, |(of, write)| format!(" instead of the write by operation {write} of revision {of}"));
         let own = op.revision().unwrap_or_default();
         let what = format!("operation {place} of revision {own} found {has}{missed}");
         let is_seen = newest.and_then(|(_, write)| self.seen.get(write)).copied().unwrap_or(true);
@@ -167,7 +166,8 @@ impl<'a> Witness<'a> {
         self.findings.add(kind, &operations, what);
     }
 
-    /// Real time: an answer is at least as new as all that had returned when it was asked for, and a write is newer.
+    /// Checks real time: a read's revision is at least that of every operation that returned before it was invoked, and
+    /// a write's revision is higher.
     fn sweep(&mut self) {
         let revision = |place: usize, op: &Operation| {
             if op.is_write() { self.revisions.get(place).copied().flatten() } else { op.revision() }
@@ -176,7 +176,7 @@ impl<'a> Witness<'a> {
         let mut by_call: Vec<(usize, &'a Operation, u64)> = each.collect();
         let mut by_return = by_call.clone();
         by_call.sort_by_key(|(_, op, _)| op.called);
-        // One whose outcome is unknown has no return, though its revision was learned.
+        // An operation with an unknown outcome never returned, even if its revision was inferred.
         by_return.retain(|(_, op, _)| op.is_done());
         by_return.sort_by_key(|(_, op, _)| op.returned);
         let mut returned = by_return.into_iter().peekable();
@@ -195,7 +195,7 @@ impl<'a> Witness<'a> {
                 _ => continue,
             };
             let (than, other) = older;
-            let what = format!("operation {place} has revision {own}, but {other} had returned with {than} before");
+            let what = format!("operation {place} has revision {own}, but operation {other} returned earlier with revision {than}");
             self.findings.add(kind, &[place, other], what);
         }
     }

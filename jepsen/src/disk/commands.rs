@@ -1,18 +1,19 @@
-//! What a disk is told to do: a line on a Unix socket, answered by a line, `ok` or `error: …`; `stats` by its JSON.
+//! The disk's control protocol, served on a Unix socket. Each command is one line. The response is one line: `ok`,
+//! `error: …`, or JSON for `stats`.
 //!
-//! | line | what |
+//! | Command | Effect |
 //! | --- | --- |
-//! | `lose` | everything that is not synced is gone |
-//! | `tear SEED` | a part of it is: of each file and of the folders' changes a prefix is kept, the last write cut in two |
-//! | `sync` | everything is durable as it is: for what the harness itself did to the server's files |
-//! | `sync-delay MS` | each sync takes so long |
-//! | `fail-sync on`, `off` | a sync answers EIO, and a file's unsynced bytes are gone |
-//! | `fail-write on`, `off` | a write answers EIO |
-//! | `full on`, `off` | what needs more room answers ENOSPC, and no room is free |
-//! | `heal` | nothing is wrong any more |
-//! | `stats` | writes, their bytes, syncs, unsynced and lost bytes and changes of folders |
+//! | `lose` | Discards everything that is not synced |
+//! | `tear SEED` | Keeps a prefix of each file's changes, cutting one write short, and of the directory changes |
+//! | `sync` | Makes everything durable, such as the harness's own changes to the server's files |
+//! | `sync-delay MS` | Delays each sync by this many milliseconds |
+//! | `fail-sync on`, `off` | Syncs fail with EIO and discard the file's unsynced data |
+//! | `fail-write on`, `off` | Writes fail with EIO |
+//! | `full on`, `off` | Operations that need space fail with ENOSPC, and no free space is reported |
+//! | `heal` | Clears all faults |
+//! | `stats` | Reports writes, bytes written, syncs, and unsynced and lost bytes and directory changes |
 //!
-//! The server must not run when power is lost: its open files would show what is gone.
+//! Stop the server before simulating power loss. Otherwise it would see data vanish from its open files.
 
 use super::served::Shared;
 use super::state::{Faults, State};
@@ -24,16 +25,16 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes of a line, at most.
+/// Maximum length of a command line.
 const LINE: u64 = 256;
-/// A sync takes so long, at most: what waits for one can't even be killed before.
+/// Upper limit of the sync delay. A process that waits for a sync cannot be killed until the sync ends.
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 
-/// Listens for commands, until the process ends.
+/// Accepts control connections until the process exits.
 pub fn listen(listener: &UnixListener, shared: &Arc<Shared>) {
     for connection in listener.incoming().flatten() {
         let shared = shared.clone();
-        // A connection that finds no thread is closed.
+        // If the thread cannot be spawned, the connection is closed.
         let _ = std::thread::Builder::new().name("command".to_owned()).spawn(move || converse(&connection, &shared));
     }
 }
@@ -55,11 +56,11 @@ fn obey(shared: &Shared, line: &str) -> anyhow::Result<String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let mut state = shared.state();
     match words[..] {
-        ["lose"] => state.lose(None).context("not everything could be taken back")?,
-        ["tear", seed] => state.lose(Some(Random::new(seed.parse().context("a seed is a number")?)))?,
+        ["lose"] => state.lose(None).context("failed to undo all unsynced changes")?,
+        ["tear", seed] => state.lose(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?,
         ["sync"] => state.sync_all()?,
         ["sync-delay", milliseconds] => {
-            let delay = Duration::from_millis(milliseconds.parse().context("a delay is a number of milliseconds")?);
+            let delay = Duration::from_millis(milliseconds.parse().context("the delay must be a number of milliseconds")?);
             state.faults.sync_delay = delay.min(LONGEST_DELAY);
         }
         ["fail-sync", word] => state.faults.fail_sync = switch(word)?,
@@ -67,7 +68,7 @@ fn obey(shared: &Shared, line: &str) -> anyhow::Result<String> {
         ["full", word] => state.faults.full = switch(word)?,
         ["heal"] => state.faults = Faults::default(),
         ["stats"] => return Ok(stats(&state)),
-        _ => bail!("no such command: {}", line.trim()),
+        _ => bail!("unknown command: {}", line.trim()),
     }
     drop(state);
     shared.wake();
@@ -78,7 +79,7 @@ fn switch(word: &str) -> anyhow::Result<bool> {
     match word {
         "on" => Ok(true),
         "off" => Ok(false),
-        _ => bail!("neither on nor off: {word}"),
+        _ => bail!("expected on or off, got {word}"),
     }
 }
 

@@ -1,8 +1,7 @@
-//! What a file's unsynced writes did, and how they are taken back.
+//! An undo log for a file's unsynced writes.
 //!
-//! The backing file always holds what the server reads; beside it are kept, for each change since the last sync, the bytes
-//! that it replaced. LAW: after [`Unsynced::lose`] the file is byte for byte what it was at the last sync; after
-//! [`Unsynced::tear`] it is that plus a prefix of the changes, the last one perhaps cut within its bytes.
+//! The backing file always holds the current content. For each change since the last sync, the log stores the bytes
+//! that the change replaced.
 
 use super::node::Node;
 use crate::random::Random;
@@ -11,29 +10,29 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-/// Bytes kept of one file, at most, to take changes back. One that goes beyond it counts as written out, as a kernel that
-/// lacks memory does at any time.
+/// Maximum undo data per file. Beyond it, the file's changes count as written back, as a kernel under memory pressure
+/// may do at any time.
 const MAX_KEPT: u64 = 256 << 20;
-/// Changes kept of one file, at most.
+/// Maximum number of undo records per file.
 const MAX_STEPS: usize = 1 << 20;
 
-/// One change: a write, a truncation, a hole.
+/// The data needed to undo one write, truncation or punched hole.
 pub struct Step {
-    /// Where its bytes begin.
+    /// Offset of the change.
     at: u64,
-    /// How many it wrote; none of a truncation.
+    /// Number of bytes written; 0 for a truncation or a hole.
     written: u64,
-    /// Length of the file before it.
+    /// Length of the file before the change.
     size: u64,
-    /// What was at `at` before it, as far as the file went.
+    /// The bytes that the change replaced, up to the old end of the file.
     old: Vec<u8>,
 }
 
 impl Step {
-    /// Before `length` bytes at `at` are changed. `None`: more would have to be kept than is allowed.
+    /// Saves `length` bytes at `offset` before they are changed. Returns `None` if that exceeds [`MAX_UNDO_BYTES`].
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the backing file cannot be read.
     pub fn before(file: &File, at: u64, length: u64) -> io::Result<Option<Self>> {
         let size = file.metadata()?.len();
         let length = length.min(size.saturating_sub(at));
@@ -45,7 +44,7 @@ impl Step {
         Ok(Some(Self { at, written: 0, size, old }))
     }
 
-    /// It wrote so many bytes, beginning where it begins.
+    /// Sets the number of bytes that the change wrote.
     #[must_use]
     pub fn wrote(self, written: u64) -> Self {
         Self { written, ..self }
@@ -56,7 +55,7 @@ impl Step {
         file.write_all_at(&self.old, self.at)
     }
 
-    /// Leaves only the first bytes of what it wrote. It must be the last change of the file.
+    /// Undoes the change except for its first `prefix_length` bytes. It must be the file's latest change.
     fn cut(&self, file: &File, first: u64) -> io::Result<()> {
         let mut kept = vec![0; usize::try_from(first).unwrap_or_default()];
         file.read_exact_at(&mut kept, self.at)?;
@@ -65,23 +64,27 @@ impl Step {
     }
 }
 
-/// The changes of a file since its last sync.
+/// The changes to a file since its last sync.
+///
+/// Invariant: after [`Self::lose`], the file is identical to its state at the last sync. After [`Self::tear`], it is
+/// that state plus a prefix of the changes, the last of which may be partial.
 pub struct Unsynced {
     node: Arc<Node>,
     steps: Vec<Step>,
     kept: u64,
-    /// Bytes that they wrote.
+    /// Total number of bytes that the changes wrote.
     pub bytes: u64,
 }
 
 impl Unsynced {
-    /// None yet.
+    /// Creates an empty undo log for `node`.
     #[must_use]
     pub fn new(node: Arc<Node>) -> Self {
         Self { node, steps: Vec::new(), kept: 0, bytes: 0 }
     }
 
-    /// Adds a change. False: it is too much to be kept, and everything so far counts as written out.
+    /// Adds a change. Returns `false` if the log now exceeds its limits; the caller then treats all changes as written
+    /// back.
     #[must_use]
     pub fn push(&mut self, step: Step) -> bool {
         self.kept += step.old.len() as u64;
@@ -90,25 +93,25 @@ impl Unsynced {
         self.kept <= MAX_KEPT && self.steps.len() <= MAX_STEPS
     }
 
-    /// The file has no name any more.
+    /// Returns whether the file has no links left.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.node.stat().is_ok_and(|stat| stat.st_nlink == 0)
     }
 
-    /// Takes every change back. How many bytes are lost.
+    /// Undoes every change and returns the number of bytes lost.
     ///
     /// # Errors
-    /// The system's: the backing file can't be written.
+    /// Fails if the backing file cannot be written.
     pub fn lose(self) -> io::Result<u64> {
         self.steps.iter().rev().try_for_each(|step| step.undo(&self.node.file))?;
         Ok(self.bytes)
     }
 
-    /// Takes some changes back, the last ones, and cuts the one before them. How many bytes are lost.
+    /// Undoes a random suffix of the changes, keeping part of the first undone write. Returns the number of bytes lost.
     ///
     /// # Errors
-    /// The system's: the backing file can't be written.
+    /// Fails if the backing file cannot be written.
     pub fn tear(mut self, random: &mut Random) -> io::Result<u64> {
         let whole = random.index(self.steps.len() + 1);
         let mut lost = 0;

@@ -1,14 +1,19 @@
-//! A server's disk that can lose power: a file system of our own (FUSE) over a folder, which forgets what was not synced.
+//! A server disk that can simulate power loss: a FUSE file system over a backing directory that can discard unsynced
+//! data.
 //!
-//! `node` holds a file or folder, `content` and `names` know how unsynced changes are taken back, `state` is the disk,
-//! `served` answers the kernel, `commands` obeys the harness. The file system is served by a process of its own, this
-//! program with [`SUBCOMMAND`]: the harness never waits for itself, and a harness that is killed takes it along (it ends
-//! when its standard input does, and unmounts first). Of a disk process that is killed the mount is left, dead: it is
-//! named [`NAME`], as the harness' other disks are, and `umount -l` takes it away.
+//! `Node` holds an open file or directory. `UnsyncedWrites` and `DirJournal` record how to undo unsynced changes.
+//! `State` is the disk itself, `FuseFilesystem` serves the kernel's requests, and the `commands` module serves the
+//! harness's.
 //!
-//! INVARIANT: what was synced, and answered so, survives [`Disk::command`] `lose` and `tear`; of what was not, `lose` keeps
-//! nothing. What the rules promise, and what they don't cover, is said in `content` and `names`; in short:
-//! modes, owners and times are durable at once; writes reach the disk in their order; the server does not map files.
+//! The file system runs in its own process (this binary with [`SUBCOMMAND`]), so the harness never blocks on itself.
+//! The process unmounts and exits when its standard input closes, so it does not outlive a killed harness. If the disk
+//! process itself is killed, a dead mount remains. Like the harness's other mounts it is named [`FS_NAME`], and `umount
+//! -l` removes it.
+//!
+//! Invariant: data whose sync was acknowledged survives the `lose` and `tear` commands of [`Disk::command`], and `lose`
+//! keeps no unsynced data. `UnsyncedWrites` and `DirJournal` document the exact rules. The model assumes that modes,
+//! owners and times are durable immediately, that writes reach the disk in order, and that the server does not
+//! memory-map files.
 
 mod commands;
 mod content;
@@ -36,22 +41,22 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What the mount is called in /proc/self/mounts.
+/// The name of the mount in `/proc/self/mounts`.
 pub const NAME: &str = "fairlead-jepsen";
-/// The hidden subcommand that serves a disk; then come [`serve`]'s three paths.
+/// The hidden subcommand that serves a disk. Its arguments are the three paths of [`serve`].
 pub const SUBCOMMAND: &str = "disk";
-/// In the backing folder: what the disk holds.
+/// Subdirectory of the backing directory that holds the disk's contents.
 const LIVE: &str = "live";
-/// In the backing folder: what was taken away and may come back.
+/// Subdirectory of the backing directory that holds removed files until their removal is durable.
 const REMOVED: &str = "removed";
-/// Time for a disk to be there.
+/// Time limit for a disk to be mounted.
 const START: Duration = Duration::from_secs(10);
-/// Time for an answer: a file that is taken back may be long.
+/// Time limit for a command. Undoing the changes to a large file can be slow.
 const ANSWER: Duration = Duration::from_secs(30);
-/// Time for a disk that is unmounted to end by itself.
+/// Time limit for the disk process to exit after it is unmounted.
 const END: Duration = Duration::from_secs(5);
 
-/// A mounted disk; it is taken away when this is dropped.
+/// A mounted disk. Dropping it unmounts the disk and stops its process.
 pub struct Disk {
     at: PathBuf,
     socket: PathBuf,
@@ -59,41 +64,43 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// Mounts a disk. What it holds is in `live` of the folder `backing`, which is made if it isn't there and is not to be
-    /// below `at`. The path of `socket` has to be shorter than 108 bytes (unix(7)). Needs root and /dev/fuse.
+    /// Mounts a disk whose contents are stored in `live` under `backing`. `backing` is created if necessary and must
+    /// not be under `mount_point`. The path of `socket` must be shorter than 108 bytes (see unix(7)). Needs root and
+    /// `/dev/fuse`.
     ///
     /// # Errors
-    /// It can't be mounted.
+    /// Fails if the disk cannot be mounted.
     pub fn mount(at: &Path, backing: &Path, socket: &Path) -> anyhow::Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         command.arg(SUBCOMMAND).args([at, backing, socket]);
         Self::mount_by(command, at, socket)
     }
 
-    /// By a command that comes to [`serve`].
+    /// Mounts a disk by spawning `command`, which must call [`serve`].
     pub(crate) fn mount_by(mut command: Command, at: &Path, socket: &Path) -> anyhow::Result<Self> {
         fs::create_dir_all(at).with_context(|| at.display().to_string())?;
         let at = at.canonicalize()?;
-        // A group of its own: what a terminal sends to the harness must not reach it.
+        // Use a separate process group, so that terminal signals meant for the harness do not reach the disk.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let _ = fs::remove_file(socket);
-        let child = command.spawn().context("a disk's process can't be started")?;
+        let child = command.spawn().context("failed to start the disk process")?;
         let mut disk = Self { at, socket: socket.to_owned(), child };
         let deadline = Instant::now() + START;
         while disk.command("stats").is_err() {
             if let Some(status) = disk.child.try_wait()? {
-                bail!("no disk on {}: {status}", disk.at.display());
+                bail!("failed to mount a disk on {}: the disk process exited with {status}", disk.at.display());
             }
-            ensure!(Instant::now() < deadline, "no disk on {} in time", disk.at.display());
+            ensure!(Instant::now() < deadline, "timed out mounting a disk on {}", disk.at.display());
             thread::sleep(Duration::from_millis(5));
         }
         Ok(disk)
     }
 
-    /// Tells the disk to do something: see the table of commands. The server must not run when power is lost.
+    /// Sends a command to the disk and returns the response. The `commands` module lists the commands. Stop the server
+    /// before simulating power loss.
     ///
     /// # Errors
-    /// Why it doesn't.
+    /// Fails if the disk cannot be reached or rejects the command.
     pub fn command(&self, words: &str) -> anyhow::Result<String> {
         let mut connection = UnixStream::connect(&self.socket).with_context(|| self.socket.display().to_string())?;
         connection.set_read_timeout(Some(ANSWER))?;
@@ -101,7 +108,7 @@ impl Disk {
         let mut answer = String::new();
         BufReader::new(connection).read_line(&mut answer)?;
         let answer = answer.trim_end();
-        ensure!(!answer.is_empty(), "{words}: no answer");
+        ensure!(!answer.is_empty(), "{words}: no response from the disk");
         match answer.strip_prefix("error: ") {
             Some(why) => bail!("{words}: {why}"),
             None => Ok(answer.to_owned()),
@@ -123,47 +130,48 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         detach(&self.at);
-        // Its standard input is held until it has ended: it must not unmount what is below.
+        // Keep the process's standard input open until it exits. Otherwise it would unmount whatever is under this
+        // mount.
         if self.wait().is_none() {
             let _ = self.child.kill();
             let _ = self.child.wait();
         }
-        // It may have mounted only now.
+        // The process may have finished mounting only after the first attempt.
         detach(&self.at);
         let _ = fs::remove_file(&self.socket);
     }
 }
 
-/// Takes a disk of ours away from a place, if there is one.
+/// Lazily unmounts `mount_point` if one of the harness's disks is mounted there.
 fn detach(at: &Path) {
     if is_mounted(at) {
         let _ = umount2(at, MntFlags::MNT_DETACH);
     }
 }
 
-/// The last thing that is mounted on a place is a disk of ours.
+/// Returns whether the topmost mount on `mount_point` is one of the harness's FUSE disks.
 fn is_mounted(at: &Path) -> bool {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let mut there = mounts.lines().filter(|line| line.split(' ').nth(1).is_some_and(|place| Path::new(place) == at));
     there.next_back().is_some_and(|line| line.starts_with(NAME) && line.split(' ').nth(2) == Some("fuse"))
 }
 
-/// Serves a disk, until it is unmounted or the standard input ends.
+/// Serves a disk until it is unmounted or standard input closes.
 ///
 /// # Errors
-/// It can't be mounted, or the socket can't be made.
+/// Fails if the disk cannot be mounted or the socket cannot be bound.
 pub fn serve(at: &Path, backing: &Path, socket: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(backing).with_context(|| backing.display().to_string())?;
     let (at, backing) = (at.canonicalize()?, backing.canonicalize()?);
-    ensure!(!backing.starts_with(&at) && !at.starts_with(&backing), "a disk can't be over itself");
-    ensure!(!at.to_string_lossy().contains([' ', '\t', '\n', '\\']), "a mount's path must not need to be escaped");
+    ensure!(!backing.starts_with(&at) && !at.starts_with(&backing), "the mount point and the backing directory must not contain each other");
+    ensure!(!at.to_string_lossy().contains([' ', '\t', '\n', '\\']), "the mount point must not contain whitespace or backslashes");
     let (live, removed) = (backing.join(LIVE), backing.join(REMOVED));
     if removed.exists() {
         fs::remove_dir_all(&removed)?;
     }
     [&live, &removed].into_iter().try_for_each(fs::create_dir_all)?;
     umask(Mode::empty());
-    // Each file and folder that the kernel remembers is held open.
+    // Every inode that the kernel references holds a file descriptor.
     let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, most, most)?;
 
@@ -171,13 +179,13 @@ pub fn serve(at: &Path, backing: &Path, socket: &Path) -> anyhow::Result<()> {
     let mut config = Config::default();
     config.mount_options = vec![MountOption::FSName(NAME.to_owned()), MountOption::NoAtime];
     let listener = UnixListener::bind(socket).with_context(|| socket.display().to_string())?;
-    let session = Session::new(Served(shared.clone()), &at, &config).context("it can't be mounted")?;
+    let session = Session::new(Served(shared.clone()), &at, &config).context("failed to mount the FUSE file system")?;
     thread::Builder::new().spawn(move || commands::listen(&listener, &shared))?;
     thread::Builder::new().spawn(move || end_with_input(&at))?;
-    session.run().context("it is no longer served")
+    session.run().context("the FUSE session failed")
 }
 
-/// Whoever started this process is gone when its standard input ends.
+/// Waits for standard input to close, which means that the parent is gone, then unmounts and exits.
 fn end_with_input(at: &Path) {
     let _ = io::copy(&mut io::stdin(), &mut io::sink());
     detach(at);

@@ -1,13 +1,14 @@
-//! What unsynced changes of folders did (a name made, taken away, moved), and how they are taken back.
+//! An undo log for unsynced directory changes: entries that were created, removed or renamed.
 //!
-//! The rule is that of fsync(2), no more: a name is durable when its *folder* is synced; the sync of a file alone does not
-//! keep the name of a new file (most file systems do, none promises it), and a rename says nothing of the renamed file's
-//! content (ext4's `auto_da_alloc` would). The sync of a folder makes durable every change of it and, as a journal would,
-//! each earlier change on which one of those rests: that the folder was made, that the moved file was made elsewhere. A
-//! rename between folders is one change: it is durable in both or in neither.
+//! It guarantees only what fsync(2) does. An entry is durable once its *directory* is synced. Syncing a new file does
+//! not persist its name (most file systems do, but none promises it), and a rename does not persist the file's content
+//! (ext4's `auto_da_alloc` would). Syncing a directory persists all of its changes and, as a journal would, the earlier
+//! changes that they depend on, such as the creation of the directory or of a file that was moved into it. A rename
+//! between directories is one change, which is durable in both or in neither.
 //!
-//! LAW: after [`Names::undo`] to none every folder has the names of its last sync, or newer ones that another folder's
-//! sync brought with it. What was taken away is kept in a folder of its own until that is durable.
+//! Invariant: after [`DirJournal::undo`] of all changes, every directory has the entries of its last sync, or newer
+//! ones that another directory's sync persisted. Removed files stay in a separate directory until their removal is
+//! durable.
 
 use super::node::Node;
 use nix::fcntl::{RenameFlags, renameat2};
@@ -18,12 +19,12 @@ use std::fs::File;
 use std::io;
 use std::sync::Arc;
 
-/// A name in a folder.
+/// A directory and a name in it.
 #[derive(Clone)]
 pub struct Place {
-    /// The folder.
+    /// The parent directory.
     pub dir: Arc<Node>,
-    /// The name.
+    /// The entry's name.
     pub name: OsString,
 }
 
@@ -50,7 +51,7 @@ fn is_dir(node: &Node) -> bool {
     node.kind == fuser::FileType::Directory
 }
 
-/// What was taken away, under a name of its own.
+/// A removed file or directory, kept under a unique name so that the removal can be undone.
 struct Kept {
     name: OsString,
     node: Arc<Node>,
@@ -70,7 +71,7 @@ impl Change {
         }
     }
 
-    /// What it makes, takes away or moves.
+    /// Returns the inode numbers of the nodes that the change creates, removes or moves.
     fn nodes(&self) -> [Option<u64>; 2] {
         match self {
             Self::Made { node, .. } => [Some(node.number), None],
@@ -88,7 +89,8 @@ impl Change {
     }
 }
 
-/// What changes that are to be durable touch: an earlier one that touches it too has to be durable before them.
+/// The entries, nodes and directories that the changes being persisted touch. An earlier change that touches them must
+/// be persisted too.
 #[derive(Default)]
 struct Touched {
     names: HashSet<(u64, OsString)>,
@@ -114,60 +116,60 @@ impl Touched {
     }
 }
 
-/// The changes of all folders that are not durable yet, in their order.
+/// The changes to all directories that are not durable yet, in order.
 pub struct Names {
     removed: File,
     next: u64,
     changes: Vec<Change>,
-    /// How many names of a node are kept: it has so many fewer.
+    /// Number of stashed links per inode, which is subtracted from its reported link count.
     unlinked: HashMap<u64, u32>,
 }
 
 impl Names {
-    /// None yet; what is taken away goes to the folder `removed`.
+    /// Creates an empty journal that stashes removed files in `removed_dir`.
     #[must_use]
     pub fn new(removed: File) -> Self {
         Self { removed, next: 0, changes: Vec::new(), unlinked: HashMap::new() }
     }
 
-    /// How many changes are not durable.
+    /// Returns the number of changes that are not durable.
     #[must_use]
     pub fn count(&self) -> usize {
         self.changes.len()
     }
 
-    /// How many names of a node are only kept to be brought back.
+    /// Returns how many of a node's links exist only so that their removal can be undone.
     #[must_use]
     pub fn unlinked(&self, node: u64) -> u32 {
         self.unlinked.get(&node).copied().unwrap_or_default()
     }
 
-    /// Bytes that would be free if everything were durable.
+    /// Returns the number of bytes that would be freed if all changes were durable.
     #[must_use]
     pub fn held(&self) -> u64 {
         let kept = self.changes.iter().filter_map(Change::kept).filter_map(|kept| kept.node.stat().ok());
         kept.filter(|stat| stat.st_nlink == 1).map(|stat| u64::try_from(stat.st_blocks).unwrap_or_default() * 512).sum()
     }
 
-    /// A file, folder or further name was made.
+    /// Records the creation of a file, directory or hard link.
     pub fn made(&mut self, at: Place, node: Arc<Node>) {
         self.changes.push(Change::Made { at, node });
     }
 
-    /// Takes a name away.
+    /// Removes an entry by stashing it.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the backing file system rejects the move.
     pub fn remove(&mut self, at: Place, node: Arc<Node>) -> io::Result<()> {
         let kept = self.keep(&at, node)?;
         self.changes.push(Change::Removed { at, kept });
         Ok(())
     }
 
-    /// Moves a name; what had the new one is taken away.
+    /// Renames an entry, stashing the `target` that it replaces.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the backing file system rejects the rename.
     pub fn rename(&mut self, (from, to): (Place, Place), node: Arc<Node>, target: Option<Arc<Node>>) -> io::Result<()> {
         let replaced = target.map(|target| self.keep(&to, target)).transpose()?;
         if let Err(error) = rename((&from.dir.file, &from.name), (&to.dir.file, &to.name)) {
@@ -203,10 +205,10 @@ impl Names {
         }
     }
 
-    /// A folder is synced.
+    /// Persists the changes to a directory and the earlier changes that they depend on.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if a stashed file cannot be deleted.
     pub fn sync(&mut self, dir: u64) -> io::Result<()> {
         let mut touched = Touched::default();
         let (mut durable, mut left) = (Vec::new(), Vec::new());
@@ -224,10 +226,10 @@ impl Names {
         durable.iter().try_for_each(|change| self.settle(change))
     }
 
-    /// Every change is durable.
+    /// Persists all changes.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if a stashed file cannot be deleted.
     pub fn sync_all(&mut self) -> io::Result<()> {
         std::mem::take(&mut self.changes).iter().try_for_each(|change| self.settle(change))
     }
@@ -240,10 +242,11 @@ impl Names {
         Ok(())
     }
 
-    /// Takes changes back, the last ones first, until so many are left; those are durable then. How many are lost.
+    /// Undoes changes, newest first, until `remaining` are left, and persists those. Returns the number of undone
+    /// changes.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the backing file system rejects an operation.
     pub fn undo(&mut self, left: usize) -> io::Result<u64> {
         let mut lost = 0;
         while self.changes.len() > left {

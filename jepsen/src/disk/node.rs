@@ -1,5 +1,5 @@
-//! A file or folder of the backing folder, held by an open descriptor: it stays the same one when it is renamed, replaced or
-//! unlinked.
+//! An inode of the backing file system. It is held by an open descriptor, so it stays valid when it is renamed,
+//! replaced or unlinked.
 
 use fuser::{FileAttr, FileType, INodeNo};
 use nix::fcntl::{AtFlags, OFlag, open, openat};
@@ -11,33 +11,33 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The number of the topmost folder (FUSE's `FUSE_ROOT_ID`).
+/// Inode number of the root directory (FUSE's `FUSE_ROOT_ID`).
 pub const ROOT: u64 = 1;
 
-/// Something with an inode.
+/// An open file, directory or other inode.
 pub struct Node {
-    /// Its number: the backing file system's, or [`ROOT`]. It is not used again while this is held.
+    /// The inode number in the backing file system, or [`ROOT`]. It cannot be reused while this node is open.
     pub number: u64,
-    /// Files are open for reading and writing, folders for reading, anything else only as a path.
+    /// The descriptor: read-write for files, read-only for directories, and `O_PATH` for anything else.
     pub file: File,
-    /// What it is.
+    /// The file type.
     pub kind: FileType,
 }
 
 impl Node {
-    /// The topmost folder.
+    /// Opens `path` as the root directory.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the directory cannot be opened.
     pub fn root(path: &Path) -> io::Result<Self> {
         let file = open(path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
         Ok(Self { number: ROOT, file: file.into(), kind: FileType::Directory })
     }
 
-    /// What a folder has by this name.
+    /// Opens the entry `name` in `dir`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the entry does not exist or cannot be opened.
     pub fn open(dir: &Self, name: &OsStr) -> io::Result<Self> {
         let stat = fstatat(&dir.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         let kind = kind(&stat);
@@ -50,10 +50,10 @@ impl Node {
         Ok(Self { number: stat.st_ino, file: file.into(), kind })
     }
 
-    /// A new file.
+    /// Creates the file `name` in `dir`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the entry exists or cannot be created.
     pub fn create(dir: &Self, name: &OsStr, mode: u32) -> io::Result<Self> {
         let how = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let file: File = openat(&dir.file, name, how, Mode::from_bits_truncate(mode))?.into();
@@ -61,31 +61,31 @@ impl Node {
         Ok(Self { number, file, kind: FileType::RegularFile })
     }
 
-    /// What the backing file system says of it.
+    /// Returns the node's metadata in the backing file system.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if `fstat` does.
     pub fn stat(&self) -> io::Result<FileStat> {
         Ok(fstat(&self.file)?)
     }
 
-    /// Bytes that it holds.
+    /// Returns the size in bytes.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the metadata cannot be read.
     pub fn size(&self) -> io::Result<u64> {
         Ok(self.file.metadata()?.len())
     }
 
-    /// A path that leads to it, whatever its name is by now.
+    /// Returns a `/proc/self/fd` path that refers to the node regardless of its current name.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
     }
 
-    /// As FUSE wants to know it; `unlinked` names of it are only kept to be brought back.
+    /// Returns the node's FUSE attributes, leaving `stashed_links` out of the link count.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if `fstat` does.
     pub fn attributes(&self, unlinked: u32) -> io::Result<FileAttr> {
         let stat = self.stat()?;
         Ok(FileAttr {

@@ -1,5 +1,5 @@
-//! The disk as FUSE asks for it (linux/fuse.h). Nothing is cached by the kernel: files are opened with `FOPEN_DIRECT_IO` and
-//! names and attributes are valid for no time, so that nothing that was lost is seen again.
+//! The disk's FUSE interface (see `linux/fuse.h`). The kernel caches nothing, so lost data can never be read again:
+//! files are opened with `FOPEN_DIRECT_IO`, and entries and attributes have a TTL of zero.
 
 use super::state::State;
 use fuser::{
@@ -18,33 +18,34 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const TTL: Duration = Duration::ZERO;
 const GENERATION: Generation = Generation(0);
-/// Longest name, if the backing file system doesn't say.
+/// Maximum name length to report if the backing file system's value is unusable.
 const NAME: u32 = 255;
 
-/// A disk, and who waits for a sync of it.
+/// The disk's [`State`], with a condition variable that delayed syncs wait on.
 pub struct Shared {
     state: Mutex<State>,
     changed: Condvar,
 }
 
 impl Shared {
-    /// Of a disk.
+    /// Wraps `state` for sharing between threads.
     #[must_use]
     pub fn new(state: State) -> Self {
         Self { state: Mutex::new(state), changed: Condvar::new() }
     }
 
-    /// The disk. One whose holder panicked is whole: see the invariant of `state`.
+    /// Locks the state, ignoring poisoning: a change and its undo record are made under one lock.
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Faults changed, or power was lost: slow syncs look again.
+    /// Wakes delayed syncs so that they recheck the faults and the number of power cuts.
     pub fn wake(&self) {
         self.changed.notify_all();
     }
 
-    /// A sync that takes a while: over early when disks are no longer slow, and an error when power is lost meanwhile.
+    /// Syncs after a delay. The delay ends early if the fault is cleared, and the sync fails if power is lost
+    /// meanwhile.
     fn sync_slowly(&self, number: u64, (delay, power_cuts): (Duration, u64)) -> io::Result<()> {
         let goes_on = |state: &mut State| state.power_cuts == power_cuts && !state.faults.sync_delay.is_zero();
         let waited = self.changed.wait_timeout_while(self.state(), delay, goes_on);
@@ -53,10 +54,10 @@ impl Shared {
     }
 }
 
-/// What FUSE is given.
+/// The [`Filesystem`] implementation.
 pub struct Served(pub Arc<Shared>);
 
-/// What a request sets of a node.
+/// The attributes that a `setattr` request changes.
 #[derive(Default)]
 struct Wanted {
     mode: Option<u32>,
@@ -122,7 +123,8 @@ impl Served {
         state.attributes(number)
     }
 
-    /// Syncs, and says so; a slow disk does it on a thread of its own, and others are served meanwhile.
+    /// Syncs an inode and passes the result to `respond`. A delayed sync runs on its own thread, so other requests
+    /// continue.
     fn sync(&self, number: u64, answer: impl FnOnce(io::Result<()>) + Send + 'static) {
         let mut state = self.state();
         state.counts.syncs += 1;
@@ -135,7 +137,7 @@ impl Served {
         drop(state);
         let shared = self.0.clone();
         let slowly = move || answer(shared.sync_slowly(number, (delay, power_cuts)));
-        // Without a thread the request is dropped: FUSE is answered with EIO then.
+        // If the thread cannot be spawned, the reply is dropped, which sends EIO to the kernel.
         let _ = std::thread::Builder::new().name("sync".to_owned()).spawn(slowly);
     }
 }
@@ -277,12 +279,12 @@ impl Filesystem for Served {
         }
     }
 
-    /// Closing a file makes nothing durable: the kernel is told that it need not ask.
+    /// Closing a file makes nothing durable. ENOSYS stops the kernel from sending further flush requests.
     fn flush(&self, _request: &Request, _ino: INodeNo, _fh: FileHandle, _lock_owner: LockOwner, reply: ReplyEmpty) {
         reply.error(Errno::ENOSYS);
     }
 
-    /// With or without `datasync`: a length that changed is needed to read the content, so both keep all of it.
+    /// Ignores `datasync`: the file's length is needed to read its content, so both forms persist everything.
     fn fsync(&self, _request: &Request, ino: INodeNo, _fh: FileHandle, _datasync: bool, reply: ReplyEmpty) {
         self.sync(ino.0, move |result| done(reply, result));
     }

@@ -1,6 +1,7 @@
-//! The disk: its files and folders as the server sees them, what of that is not durable, and what is wrong with it.
+//! The disk's state: the files and directories that the server sees, the changes that are not durable, and the active
+//! faults.
 //!
-//! INVARIANT: a change and what is needed to take it back are made under one lock: at any moment the disk can lose power.
+//! Invariant: a change and its undo record are made under one lock, so power can be lost at any moment.
 
 use super::content::{Step, Unsynced};
 use super::names::{Names, Place};
@@ -20,62 +21,62 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What is wrong with the disk.
+/// The active faults.
 #[derive(Default)]
 pub struct Faults {
-    /// How long each sync takes.
+    /// Delay of each sync.
     pub sync_delay: Duration,
-    /// A sync answers EIO.
+    /// Whether syncs fail with EIO.
     pub fail_sync: bool,
-    /// A write answers EIO.
+    /// Whether writes fail with EIO.
     pub fail_write: bool,
-    /// There is no room.
+    /// Whether the disk reports that it is full.
     pub full: bool,
 }
 
-/// What happened so far.
+/// Counters for the `stats` command.
 #[derive(Default)]
 pub struct Counts {
-    /// Writes.
+    /// Number of write requests.
     pub writes: u64,
-    /// Bytes of them.
+    /// Number of bytes written.
     pub written: u64,
-    /// Syncs of files and folders that were asked for.
+    /// Number of sync requests, for files and directories.
     pub syncs: u64,
-    /// Bytes that were written, not synced, and lost.
+    /// Number of unsynced bytes that were lost.
     pub lost: u64,
-    /// Changes of folders that were lost.
+    /// Number of directory changes that were lost.
     pub lost_names: u64,
 }
 
-/// An entry of a folder.
+/// An entry in a directory listing.
 pub struct Listed {
-    /// Number of its node.
+    /// The inode number.
     pub number: u64,
-    /// What it is.
+    /// The file type.
     pub kind: FileType,
-    /// Its name.
+    /// The file name.
     pub name: OsString,
 }
 
-/// A node that the kernel knows, and how often it was told of it.
+/// A node that the kernel references, with its FUSE lookup count.
 struct Known {
     node: Arc<Node>,
     told: u64,
 }
 
-/// Everything of a disk.
+/// The complete state of a disk.
 pub struct State {
     known: HashMap<u64, Known>,
     unsynced: BTreeMap<u64, Unsynced>,
     names: Names,
     listings: HashMap<u64, Vec<Listed>>,
     next_listing: u64,
-    /// What is wrong.
+    /// The active faults.
     pub faults: Faults,
-    /// What happened.
+    /// Counters for the `stats` command.
     pub counts: Counts,
-    /// How often power was lost: a sync that was under way then keeps nothing.
+    /// Number of power cuts so far. A sync that is in flight during a power cut persists nothing.
     pub power_cuts: u64,
 }
 
@@ -84,10 +85,10 @@ fn fail<T>(errno: Errno) -> io::Result<T> {
 }
 
 impl State {
-    /// A disk over two folders: what it holds, and what was taken away and may have to come back.
+    /// Creates a disk whose contents are in `live` and whose removed files are stashed in `removed`.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if either directory cannot be opened.
     pub fn new(live: &Path, removed: &Path) -> io::Result<Self> {
         let root = Known { node: Arc::new(Node::root(live)?), told: 1 };
         Ok(Self {
@@ -110,7 +111,7 @@ impl State {
         Ok(Place { dir: self.node(dir)?, name: name.to_owned() })
     }
 
-    /// The kernel is about to be told of a node.
+    /// Increments a node's lookup count and returns the attributes to send to the kernel.
     fn tell(&mut self, node: Arc<Node>) -> io::Result<FileAttr> {
         let attributes = self.attributes_of(&node)?;
         self.known.entry(node.number).or_insert(Known { node, told: 0 }).told += 1;
@@ -121,7 +122,7 @@ impl State {
         node.attributes(self.names.unlinked(node.number))
     }
 
-    /// What a folder has by a name: the node that is known already, or a new one.
+    /// Resolves a directory entry, reusing the node if the kernel already references it.
     fn find(&self, place: &Place) -> io::Result<Arc<Node>> {
         let stat = fstatat(&place.dir.file, place.name.as_os_str(), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         match self.known.get(&stat.st_ino) {
@@ -130,16 +131,16 @@ impl State {
         }
     }
 
-    /// What a folder has by a name.
+    /// Looks up `name` in a directory.
     ///
     /// # Errors
-    /// The system's; likewise below.
+    /// This and the following operations return the error to send to the kernel.
     pub fn lookup(&mut self, dir: u64, name: &OsStr) -> io::Result<FileAttr> {
         let node = self.find(&self.place(dir, name)?)?;
         self.tell(node)
     }
 
-    /// The kernel forgot what it was told so many times.
+    /// Decreases a node's lookup count by `count`, and releases the node at zero.
     pub fn forget(&mut self, number: u64, times: u64) {
         let Some(known) = self.known.get_mut(&number).filter(|_| number != ROOT) else { return };
         known.told = known.told.saturating_sub(times);
@@ -151,12 +152,12 @@ impl State {
         }
     }
 
-    /// Attributes of a node.
+    /// Returns a node's attributes.
     pub fn attributes(&self, number: u64) -> io::Result<FileAttr> {
         self.attributes_of(&*self.node(number)?)
     }
 
-    /// A node whose mode, owner or times are to be set: these are durable at once.
+    /// Returns a node so that its mode, owner or times can be set. Such changes are durable immediately.
     pub fn to_set(&self, number: u64) -> io::Result<Arc<Node>> {
         self.node(number)
     }
@@ -165,7 +166,7 @@ impl State {
         if self.faults.full { fail(Errno::ENOSPC) } else { Ok(()) }
     }
 
-    /// A new file.
+    /// Creates a file.
     pub fn create(&mut self, dir: u64, name: &OsStr, mode: u32) -> io::Result<FileAttr> {
         self.room_for_a_name()?;
         let at = self.place(dir, name)?;
@@ -174,7 +175,7 @@ impl State {
         self.tell(node)
     }
 
-    /// A new folder.
+    /// Creates a directory.
     pub fn mkdir(&mut self, dir: u64, name: &OsStr, mode: u32) -> io::Result<FileAttr> {
         self.room_for_a_name()?;
         let at = self.place(dir, name)?;
@@ -184,7 +185,7 @@ impl State {
         self.tell(node)
     }
 
-    /// A further name of a file.
+    /// Creates a hard link.
     pub fn link(&mut self, number: u64, dir: u64, name: &OsStr) -> io::Result<FileAttr> {
         self.room_for_a_name()?;
         let (node, at) = (self.node(number)?, self.place(dir, name)?);
@@ -193,7 +194,7 @@ impl State {
         self.tell(node)
     }
 
-    /// Takes a file's name away.
+    /// Removes a file's directory entry.
     pub fn unlink(&mut self, dir: u64, name: &OsStr) -> io::Result<()> {
         let at = self.place(dir, name)?;
         let node = self.find(&at)?;
@@ -203,7 +204,7 @@ impl State {
         self.names.remove(at, node)
     }
 
-    /// Takes an empty folder away.
+    /// Removes an empty directory.
     pub fn rmdir(&mut self, dir: u64, name: &OsStr) -> io::Result<()> {
         let at = self.place(dir, name)?;
         let node = self.find(&at)?;
@@ -211,7 +212,7 @@ impl State {
         self.names.remove(at, node)
     }
 
-    /// Moves a name.
+    /// Renames an entry, replacing an existing target only if `replace` is set.
     pub fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr), replace: bool) -> io::Result<()> {
         let (from, to) = (self.place(from.0, from.1)?, self.place(to.0, to.1)?);
         let node = self.find(&from)?;
@@ -219,7 +220,7 @@ impl State {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             found => Some(found?),
         };
-        // Two names of one file: the kernel doesn't ask, and both stay (rename(2)).
+        // If both names refer to the same file, the kernel sends no request and keeps both (see rename(2)).
         match target.as_ref().map(|target| (node.kind, target.kind)) {
             Some(_) if !replace => return fail(Errno::EEXIST),
             Some((FileType::Directory, FileType::Directory)) => target.iter().try_for_each(|target| empty(target))?,
@@ -230,7 +231,7 @@ impl State {
         self.names.rename((from, to), node, target)
     }
 
-    /// Reads a file, as far as it goes.
+    /// Reads up to `length` bytes, stopping at the end of the file.
     pub fn read(&self, number: u64, at: u64, length: usize) -> io::Result<Vec<u8>> {
         let (node, mut bytes) = (self.node(number)?, vec![0; length]);
         let mut read = 0;
@@ -244,7 +245,7 @@ impl State {
         Ok(bytes)
     }
 
-    /// Writes to a file, at a place or at its end. How many bytes found room.
+    /// Writes at `offset`, or appends if it is `None`. Returns the number of bytes written.
     pub fn write(&mut self, number: u64, at: Option<u64>, bytes: &[u8]) -> io::Result<usize> {
         self.counts.writes += 1;
         let node = self.node(number)?;
@@ -266,7 +267,8 @@ impl State {
         }
     }
 
-    /// As many bytes as there is room for. What was taken away makes room first, as ext4 commits its journal for it.
+    /// Writes as many bytes as fit. On ENOSPC, first persists pending removals to free their space, as ext4 does by
+    /// committing its journal.
     fn fit(&mut self, node: &Node, at: u64, bytes: &[u8]) -> io::Result<usize> {
         let (mut written, mut tried) = (0, false);
         while let Some(rest) = bytes.get(written..).filter(|rest| !rest.is_empty()) {
@@ -284,7 +286,7 @@ impl State {
         Ok(written)
     }
 
-    /// Keeps what takes a change of a file back.
+    /// Adds a record to a file's undo log. If the log would be too large, drops it, which makes the changes durable.
     fn note(&mut self, node: &Arc<Node>, step: Option<Step>) {
         let unsynced = self.unsynced.entry(node.number).or_insert_with(|| Unsynced::new(node.clone()));
         if !step.is_some_and(|step| unsynced.push(step)) {
@@ -303,7 +305,7 @@ impl State {
         Ok(())
     }
 
-    /// fallocate(2): room for a file is not really reserved; a hole is made; other modes are not supported.
+    /// Implements fallocate(2). Preallocation reserves no space, holes are punched, and other modes are not supported.
     pub fn allocate(&mut self, number: u64, (at, length): (u64, u64), mode: i32) -> io::Result<()> {
         let (node, how) = (self.node(number)?, FallocateFlags::from_bits_truncate(mode));
         let (size, end) = (node.size()?, at.saturating_add(length));
@@ -323,8 +325,8 @@ impl State {
         if end > size { self.truncate(number, end) } else { self.room(false) }
     }
 
-    /// A file's content, or a folder's names, are durable from here on, or the sync fails. What a file's failed sync did not
-    /// write is gone: the kernel marks its pages clean, and the next sync finds nothing to write (LWN 752063).
+    /// Persists a file's content or a directory's entries. If a file's sync fails, its unsynced data is lost, as on
+    /// Linux: the kernel marks the pages clean, and the next sync finds nothing to write (LWN 752063).
     pub fn sync(&mut self, number: u64) -> io::Result<()> {
         let dir = self.node(number)?.kind == FileType::Directory;
         match (self.faults.fail_sync, dir) {
@@ -347,19 +349,19 @@ impl State {
         }
     }
 
-    /// Everything is durable as it is.
+    /// Persists all changes.
     pub fn sync_all(&mut self) -> io::Result<()> {
         self.unsynced.clear();
         self.names.sync_all()
     }
 
-    /// Nothing has to be taken back of files that have no name left, not even one that may come back.
+    /// Drops the undo logs of files that have no links left, not even stashed ones.
     fn forget_gone(&mut self) {
         self.unsynced.retain(|_, unsynced| !unsynced.is_gone());
     }
 
-    /// Power is lost. Without chance nothing unsynced is kept, with it a part: of each file's changes and of the folders'
-    /// changes, in their order, the first ones.
+    /// Simulates power loss. Without `tear_random`, discards everything unsynced. With it, keeps a random prefix of
+    /// each file's changes and of the directory changes.
     pub fn lose(&mut self, mut chance: Option<Random>) -> io::Result<()> {
         self.power_cuts += 1;
         for unsynced in std::mem::take(&mut self.unsynced).into_values() {
@@ -373,20 +375,20 @@ impl State {
         Ok(())
     }
 
-    /// Bytes that are not synced, and changes of folders that are not.
+    /// Returns the numbers of unsynced bytes and unsynced directory changes.
     #[must_use]
     pub fn unsynced(&self) -> (u64, usize) {
         (self.unsynced.values().map(|unsynced| unsynced.bytes).sum(), self.names.count())
     }
 
-    /// Room on the disk, and how many of its blocks hold only what was taken away.
+    /// Returns the backing file system's statistics, and the number of blocks that only stashed files use.
     pub fn room_left(&self) -> io::Result<(Statvfs, u64)> {
         let found = fstatvfs(&self.node(ROOT)?.file)?;
         let held = self.names.held() / found.fragment_size().max(1);
         Ok((found, held))
     }
 
-    /// Lists a folder, to be read in pieces.
+    /// Takes a snapshot of a directory's entries, and returns a handle for [`Self::read_dir`].
     pub fn list(&mut self, number: u64) -> io::Result<u64> {
         let node = self.node(number)?;
         let mut listed = vec![
@@ -404,13 +406,13 @@ impl State {
         Ok(handle)
     }
 
-    /// What is listed from a place on.
+    /// Returns the entries of an open directory, starting at `offset`.
     pub fn listed(&self, handle: u64, from: u64) -> io::Result<&[Listed]> {
         let Some(listed) = self.listings.get(&handle) else { return fail(Errno::EBADF) };
         Ok(usize::try_from(from).ok().and_then(|from| listed.get(from..)).unwrap_or_default())
     }
 
-    /// A list is no longer read.
+    /// Releases a directory handle.
     pub fn unlist(&mut self, handle: u64) {
         self.listings.remove(&handle);
     }

@@ -1,15 +1,14 @@
-//! Create, delete, retry: addresses that are chosen where an entry is applied, a table of outcomes that forgets, and
-//! members that lag, restart, lead in turn and install snapshots.
+//! A model of creating and deleting Services with retries. Addresses are allocated when an entry is applied, the
+//! deduplication table is bounded, and members lag, restart, change leadership and install snapshots.
 //!
-//! Mirrors of the servers: `dedupe::{recall, remember}` with its `maybe_forgotten`, `oldest_beyond_bound` and
-//! `forget_session`, `Pool::{next, take, release}` as `State::{index, unindex}` uses them, `apply` with its roll-back,
-//! `Snapshot::{records, from_records}` (server/src/machine); of the command line: `name_write` and `refused`
-//! (cli/src/client/connect.rs).
+//! It mirrors the state machine's request deduplication (outcome lookup and recording, session eviction and the
+//! eviction floor), its address pool, `apply` with its rollback, and snapshot save and load. It also mirrors how the
+//! CLI assigns request IDs and interprets rejections.
 //!
-//! What is committed is given: the log only grows, and whoever leads has all of it. A request that was sent once
-//! arrives at most once and at any time; one that was sent again, any number of times. Whoever leads may answer any
-//! request that it applies, at once or never. A client has one write under way. Ghosts, which no member looks at: what
-//! a client wants (`work`), and what took effect.
+//! Consensus is assumed: the log only grows, and the leader has all of it. A request that was sent once arrives at most
+//! once, at any time; a retried one may arrive any number of times. The leader responds to a request when it applies
+//! it, or never. Each client has one write in flight. Ghost state, which members never read, records which operation a
+//! request belongs to (`op_index`) and how often each operation took effect.
 
 mod machine;
 
@@ -17,84 +16,85 @@ pub use machine::{Answer, Entry, Machine, Mistake, Op, Request};
 use stateright::{Model, Property};
 use std::collections::BTreeMap;
 
-/// Members there are.
+/// Number of members.
 const MEMBERS: usize = 2;
 
-/// A member.
+/// A member's replicated state and its position in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Member {
     machine: Machine,
-    /// Entries that it has not applied, the last ones of the log.
+    /// Number of entries at the end of the log that it has not applied.
     behind: usize,
 }
 
-/// A client.
+/// A client's session and progress.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Client {
-    /// Which session is its next or present one.
+    /// The number of its current or next session.
     epoch: u8,
-    /// The revision it had seen when its session began.
+    /// The revision that it had seen when its session started.
     since: Option<u8>,
     sequence: u8,
-    /// Its present request was sent: not, once, again.
+    /// How often the current request was sent: 0, 1, or 2 after a retry.
     sent: u8,
     answers: Vec<Answer>,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
-    /// The first one leads.
+    /// The first member is the leader.
     members: Vec<Member>,
     /// Entries that some member has not applied.
     log: Vec<Entry>,
     clients: Vec<Client>,
-    /// Requests that may arrive: once (false), or any number of times.
+    /// Requests in flight. `true` if a request may arrive any number of times, `false` if only once.
     network: BTreeMap<Request, bool>,
 }
 
-/// A step. Members and clients go by their numbers.
+/// A transition. Members and clients are identified by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// A client sends its next request, or sends it again.
+    /// A client sends its next request, or retries the current one.
     Send(u8),
-    /// A client goes on without an answer.
+    /// A client stops waiting for a response and moves on.
     GiveUp(u8),
     /// A request arrives and is committed.
     Arrive(Request),
-    /// A member applies its next entry; the answer, if it is due, gets lost.
+    /// A member applies its next entry. Any response is lost.
     Apply(usize),
-    /// The first member, which leads, applies its next entry, and the client gets the answer.
+    /// The leader applies its next entry, and the client receives the response.
     Answer,
-    /// The other member leads.
+    /// The other member becomes the leader.
     Elect,
-    /// A member comes back with what it has on its disk.
+    /// A member restarts from its stored state.
     Restart(usize),
-    /// A member that lags installs a snapshot of the other.
+    /// A lagging member installs a snapshot from the other.
     Install(usize),
-    /// A member's clock evicts its oldest session.
+    /// A member evicts its oldest session based on its own clock.
     Evict(usize),
 }
 
-/// The model: its bounds, and what is wrong with it.
+/// The model's bounds, and the deliberate mistake if any.
 #[derive(Clone, Debug)]
 pub struct Allocate {
-    /// What each client wants, in order.
+    /// The operations of each client, in order.
     pub wishes: Vec<Vec<Op>>,
-    /// Addresses there are.
+    /// Size of the address pool.
     pub addresses: u8,
-    /// Sessions kept.
+    /// Maximum number of sessions in the deduplication table.
     pub sessions: usize,
-    /// Outcomes kept for a session.
+    /// Maximum number of outcomes per session.
     pub writes: usize,
-    /// Entries that a member may be behind.
+    /// Maximum number of entries by which a member may lag.
     pub backlog: usize,
-    /// What is wrong.
+    /// The deliberate mistake, or `None` for the correct protocol.
     pub mistake: Option<Mistake>,
 }
 
 impl Client {
-    /// `refused` and what comes after an unknown outcome: a new session, begun with what the state is then.
+    /// Handles a response as the CLI does. A rejection after a retry counts as unknown, and an unknown outcome starts a
+    /// new session at the then current revision.
     fn take(&mut self, answer: Answer, mistake: Option<Mistake>) {
         let in_doubt = self.sent > 1 && mistake != Some(Mistake::RefusalTrusted);
         self.sent = 0;
@@ -110,7 +110,7 @@ impl Client {
 }
 
 impl World {
-    /// Forgets entries that every member has applied.
+    /// Drops the entries that every member has applied.
     fn purge(&mut self) {
         let needed = self.members.iter().map(|member| member.behind).max().unwrap_or(0);
         let applied = self.log.len().saturating_sub(needed);
@@ -208,14 +208,15 @@ impl Allocate {
         Some(())
     }
 
-    /// A session that begins now is not taken for a forgotten one.
+    /// Returns whether a session that starts now is accepted, rather than mistaken for an evicted one.
     fn serves_new_sessions(&self, machine: &Machine) -> bool {
         let request =
             Request { session: (u8::MAX, 0), sequence: 1, since: machine.revision, op: Op::Delete(0), work: 0 };
         self.recall(machine, &request).is_none()
     }
 
-    /// What clients were told is so on a member that has applied everything, and no refused wish took effect anywhere.
+    /// Returns whether every acknowledged operation took effect on the up-to-date members, and no rejected or unchanged
+    /// one took effect on any member.
     fn answers_hold(world: &World) -> bool {
         let mut answers = world.clients.iter().zip(0_u8..).flat_map(|(client, number)| {
             client.answers.iter().zip(0_u8..).map(move |(answer, work)| (answer, (number, work)))
@@ -312,10 +313,10 @@ impl Model for Allocate {
             Property::always(SERVED, |model, world: &World| {
                 machines(world).all(|machine| model.serves_new_sessions(machine))
             }),
-            Property::sometimes("a retry gets its first outcome", |model, world: &World| {
+            Property::sometimes("a retry gets the original outcome", |model, world: &World| {
                 next_answers(model, world).any(|answer| answer == Answer::Done)
             }),
-            Property::sometimes("a client gets every answer it wants", |model, world: &World| {
+            Property::sometimes("all operations of a client succeed", |model, world: &World| {
                 let done = |client: &Client| {
                     client.answers.iter().all(|answer| matches!(answer, Answer::Done | Answer::Unchanged))
                 };
@@ -325,7 +326,7 @@ impl Model for Allocate {
         let wishes = || self.wishes.iter().flatten();
         if self.sessions < self.wishes.len() || self.wishes.iter().any(|wishes| self.writes < wishes.len()) {
             properties
-                .push(Property::sometimes("a retry of something forgotten gets Unknown", |model, world: &World| {
+                .push(Property::sometimes("a retry of an evicted request gets Unknown", |model, world: &World| {
                     next_answers(model, world).any(|answer| answer == Answer::Unknown)
                 }));
         }
@@ -342,31 +343,32 @@ fn machines(world: &World) -> impl Iterator<Item = &Machine> {
     world.members.iter().map(|member| &member.machine)
 }
 
-/// What members are about to answer from their tables.
+/// Returns the outcomes that members would take from the deduplication table for their next entries.
 fn next_answers(model: &Allocate, world: &World) -> impl Iterator<Item = Answer> {
     let next = (0..MEMBERS).filter_map(|member| world.next_of(member));
     next.filter_map(|(machine, entry)| model.recall(machine, &entry.request))
 }
 
-/// No two live services share an address.
-pub const SHARED: &str = "an address has one service";
-/// No address leaks, and none is free that is held.
-pub const LEAKED: &str = "the addresses taken are those that services hold";
+/// No two Services share an address.
+pub const SHARED: &str = "an address belongs to at most one Service";
+/// No address leaks, and no address in use is marked free.
+pub const LEAKED: &str = "the allocated addresses are exactly those that Services hold";
 /// No request takes effect twice, on any member.
-pub const ONCE: &str = "a wish takes effect at most once";
-/// Answers are true.
-pub const TOLD: &str = "what is acknowledged took effect, what is refused never does";
-/// Members are the same at the same place of the log.
-pub const AGREED: &str = "members that applied the same are the same";
-/// Nobody is locked out.
-pub const SERVED: &str = "a session that begins now is not taken for a forgotten one";
+pub const ONCE: &str = "an operation takes effect at most once";
+/// Responses match what happened.
+pub const TOLD: &str = "acknowledged operations took effect, and rejected ones never do";
+/// Members at the same log position have the same state.
+pub const AGREED: &str = "members that applied the same entries have the same state";
+/// New clients are never locked out.
+pub const SERVED: &str = "a new session is not mistaken for an evicted one";
 
-/// Every client has an answer to all that it wanted.
+/// Returns whether every client has an outcome for all of its operations.
 pub fn all_finished(model: &Allocate, world: &World) -> bool {
     world.clients.iter().zip(&model.wishes).all(|(client, wishes)| client.answers.len() == wishes.len())
 }
 
-/// A step that is no fault: nobody crashes or gives up, no answer of the leader's is lost.
+/// Returns whether a step is part of normal operation, rather than a restart, election, snapshot, eviction or abandoned
+/// request.
 pub fn is_quiet(step: &Step) -> bool {
     matches!(step, Step::Send(_) | Step::Arrive(_) | Step::Apply(_) | Step::Answer)
 }
@@ -386,48 +388,48 @@ mod tests {
         model([&[Op::Create(0), Op::Delete(0)], &[Op::Create(1)]], (1, 1, 1))
     }
 
-    /// What one client creates, the other one deletes.
+    /// One client deletes the Service that the other creates.
     fn thief(sessions: usize) -> Allocate {
         model([&[Op::Create(0)], &[Op::Delete(0)]], (sessions, 1, 2))
     }
 
-    /// Both want the same service.
+    /// Both clients create the same Service.
     fn twins() -> Allocate {
         model([&[Op::Create(0)], &[Op::Create(0), Op::Delete(0)]], (1, 1, 1))
     }
 
-    /// More services than addresses.
+    /// More Services than addresses.
     fn crowd() -> Allocate {
         model([&[Op::Create(0), Op::Create(1)], &[Op::Create(2)]], (2, 1, 1))
     }
 
-    /// A write that changes nothing, unless it comes late.
+    /// A write that changes nothing unless it arrives late.
     fn idle() -> Allocate {
         model([&[Op::Create(0), Op::Put(0, 1)], &[Op::Put(0, 0)]], (1, 2, 1))
     }
 
-    /// One address for two services.
+    /// One address for two Services.
     fn scarce() -> Allocate {
         Allocate { addresses: 1, backlog: 2, ..rivals() }
     }
 
     #[test]
-    fn addresses_have_one_service_and_retries_one_effect_and_clients_always_can_finish() {
+    fn correct_model_is_safe_and_can_always_finish() {
         for (name, model) in [
-            ("rivals", rivals()),
-            ("thief", thief(1)),
-            ("thief, roomy", thief(2)),
-            ("twins", twins()),
-            ("crowd", crowd()),
-            ("idle", idle()),
-            ("scarce", scarce()),
+            ("session eviction", rivals()),
+            ("create/delete race", thief(1)),
+            ("create/delete race, two sessions", thief(2)),
+            ("duplicate create", twins()),
+            ("pool exhaustion", crowd()),
+            ("no-op write", idle()),
+            ("single address", scarce()),
         ] {
             assert_sound(&format!("allocate, {name}"), model, (all_finished, is_quiet));
         }
     }
 
     #[test]
-    fn every_mistake_is_found() {
+    fn every_mistake_has_counterexample() {
         let mistakes: [(Mistake, Allocate, &str); 15] = [
             (Mistake::TableNotInSnapshot, thief(2), ONCE),
             (Mistake::FloorNotInSnapshot, thief(1), ONCE),
@@ -454,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn a_retry_that_is_not_answered_leaves_its_client_waiting_for_good() {
+    fn unanswered_retry_blocks_client_forever() {
         let broken = Allocate { mistake: Some(Mistake::RecallNotAnswered), ..thief(2) };
         let (_, dead_end) = explore(&broken, all_finished, is_quiet);
         assert!(dead_end.is_some());

@@ -1,9 +1,9 @@
-//! Two protocols as small state machines, explored to the last state: `watch` (list, watch, resume) and `allocate`
-//! (addresses, retries). They share no code with the servers: each says which functions it mirrors, and a change of one
-//! is a reason to change the other.
+//! Exhaustively checked models of two protocols: [`watch`] (list, watch and resume) and [`allocate`] (address
+//! allocation with retries). They share no code with the servers. Each names the functions that it mirrors, and must be
+//! updated when those change.
 //!
-//! Law: the sound model has no counterexample in its bounded space, and every [`allocate::Mistake`] and
-//! [`watch::Mistake`] has one, so that a property which could never fail is noticed.
+//! Invariant: the correct model has no counterexample within its bounds, and every [`allocate::Mistake`] and
+//! [`watch::Mistake`] has one. This exposes properties that could never fail.
 
 pub mod allocate;
 pub mod watch;
@@ -14,16 +14,16 @@ use std::fmt::Debug;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::time::Instant;
 
-/// Where a protocol is to get to.
+/// A predicate for the states that a protocol must be able to reach.
 pub type Goal<M> = fn(&M, &<M as Model>::State) -> bool;
-/// Which actions are no faults.
+/// A predicate for the actions that are not faults.
 pub type Quiet<M> = fn(&<M as Model>::Action) -> bool;
 
-/// Explores all of a model: its properties hold, and from every state its `goal` can be reached by `quiet` actions
-/// alone, those that are no faults. Says how many states there are.
+/// Explores the whole model and asserts that its properties hold, and that `goal` is reachable from every state by
+/// `fault_free` actions alone. Prints the number of states.
 ///
-/// stateright's `eventually` is not used for the second: it passes over cycles, and a client that is cut again and
-/// again need not get anywhere. That it always still *can* is what a protocol owes.
+/// stateright's `eventually` does not suit the second check: it ignores cycles, and a client that is disconnected over
+/// and over need not make progress. The protocol only guarantees that progress always remains *possible*.
 pub fn assert_sound<M>(name: &str, model: M, (goal, quiet): (Goal<M>, Quiet<M>))
 where
     M: Model + Clone + Send + Sync + 'static,
@@ -37,12 +37,12 @@ where
     checked.assert_properties();
     let begun = Instant::now();
     let (explored, dead_end) = explore(&model, goal, quiet);
-    eprintln!("{name}: {explored} states, the goal looked for from each in {:.1?}", begun.elapsed());
+    eprintln!("{name}: {explored} states, goal reachability checked in {:.1?}", begun.elapsed());
     assert_eq!(explored, states, "both explorations see the same states");
-    assert!(dead_end.is_none(), "{name}: a dead end: {dead_end:#?}");
+    assert!(dead_end.is_none(), "{name}: the goal is unreachable from {dead_end:#?}");
 }
 
-/// A way to break one property of a broken model: the actions of a short one.
+/// Returns a short sequence of actions that violates `property`, if there is one.
 pub fn counterexample<M>(model: M, property: &'static str) -> Option<Vec<M::Action>>
 where
     M: Model + Send + Sync + 'static,
@@ -54,7 +54,8 @@ where
     checked.discovery(property).map(stateright::Path::into_actions)
 }
 
-/// All states of a model: how many, and one from which `quiet` actions lead to no state that is a `goal`.
+/// Explores all states. Returns their number and, if one exists, a dead end: a state from which `fault_free` actions
+/// cannot reach the `goal`.
 pub fn explore<M>(
     model: &M,
     goal: fn(&M, &M::State) -> bool,
@@ -111,7 +112,7 @@ where
 mod tests {
     use super::*;
 
-    /// A walk over numbers below 6 from 0: steps of one, and a fault that leads to 4.
+    /// A walk over the numbers 0 to 4, starting at 0, with steps of one and a fault that jumps to 4.
     #[derive(Clone)]
     struct Walk;
 
@@ -137,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_end_is_a_state_that_quiet_actions_lead_nowhere_from() {
+    fn finds_states_that_cannot_reach_goal_without_faults() {
         let goal = |_: &Walk, state: &u8| *state == 3;
         assert_eq!(explore(&Walk, goal, |action| *action == 1), (5, Some(4)));
         let either = |_: &Walk, state: &u8| matches!(state, 3 | 4);

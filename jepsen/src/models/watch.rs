@@ -1,12 +1,11 @@
-//! List, watch, cut, resume: on any server, with servers that lag behind, windows that forget, snapshots that are
-//! installed, and crashes that lose what was applied but not the log.
+//! A model of listing, watching, disconnecting and resuming on any server. Servers lag, compact their event windows,
+//! install snapshots, and lose applied state (but not the log) in crashes.
 //!
-//! Mirrors of the servers: `History::{push, after, restore}` and `Watcher::deliver`, `seen` (server/src/watch),
-//! `watch` of server/src/api/objects.rs, `Consensus::{read, read_at_least}` and `rounds` (server/src/raft/read.rs),
-//! `StateMachine::install_snapshot` and its publication (server/src/storage/machine.rs).
+//! It mirrors the server's event history (append, lookup and restore), watch delivery and selector filtering, the
+//! `Watch` RPC, ReadIndex rounds, and snapshot installation and publication.
 //!
-//! What is committed is given: the log only grows. A revision is a place in it, so entries that change nothing are left
-//! out. A list is one answer. A write counts as acknowledged as soon as any server has applied it.
+//! Consensus is assumed: the log only grows. A revision is a position in the log, so entries that change nothing are
+//! omitted. A list is a single response. A write counts as acknowledged once any server has applied it.
 
 mod world;
 
@@ -14,47 +13,47 @@ use stateright::{Model, Property};
 use world::Objects;
 pub use world::{Item, Mistake, Op, Phase, Selection, Server, Snapshot, Watcher, World};
 
-/// A step. Watchers and servers go by their numbers.
+/// A transition. Watchers and servers are identified by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A write is committed.
     Commit(Op),
     /// A server applies its next entry.
     Apply(usize),
-    /// A server that lags installs the snapshot of another.
+    /// A lagging server installs a snapshot from another.
     Install(usize, usize),
-    /// A server loses the last entry that it applied, and all its streams.
+    /// A server loses its last applied entry and all of its streams.
     Crash(usize),
-    /// A watcher asks a server for a list.
+    /// A watcher requests a list from a server.
     List(usize, usize),
-    /// A watcher gets its list.
+    /// A watcher receives its list.
     Listed(usize),
     /// A watcher resumes its watch on a server.
     Resume(usize, usize),
-    /// A server looks for events to send to a watcher.
+    /// A server sends new events to a watcher.
     Send(usize),
     /// A server sends a bookmark to a watcher.
     Mark(usize),
     /// A watcher receives a message.
     Receive(usize),
-    /// A watcher's stream ends, with all that is on its way.
+    /// A watcher's stream breaks, and the messages in flight are lost.
     Cut(usize),
 }
 
-/// The model: its bounds, and what is wrong with it.
+/// The model's bounds, and the deliberate mistake if any.
 #[derive(Clone, Debug)]
 pub struct Watch {
-    /// Servers.
+    /// Number of servers.
     pub servers: usize,
-    /// What each watcher wants to see.
+    /// The selector of each watcher.
     pub watchers: Vec<Selection>,
-    /// Most writes.
+    /// Maximum number of writes.
     pub writes: usize,
-    /// Which writes there may be.
+    /// The possible writes.
     pub ops: Vec<Op>,
-    /// Events that a server keeps.
+    /// Number of events that a server retains.
     pub window: usize,
-    /// What is wrong.
+    /// The deliberate mistake, or `None` for the correct protocol.
     pub mistake: Option<Mistake>,
 }
 
@@ -67,7 +66,7 @@ impl Watch {
         self.watchers.get(watcher).copied().unwrap_or(Selection::All)
     }
 
-    /// `seen`: how a change looks to a watcher.
+    /// Returns the event that a change produces for a watcher, or `None` if its selector filters the change out.
     fn seen(&self, world: &World, (watcher, revision): (usize, u8)) -> Option<Item> {
         let selection = self.selection(watcher);
         let (Op::Put(key, _) | Op::Delete(key)) = *world.log.get(usize::from(revision) - 1)?;
@@ -129,7 +128,7 @@ impl Watch {
         Some(())
     }
 
-    /// The index is the leader's commit index, confirmed after the watcher asked.
+    /// Starts a list. Its read index is the leader's commit index, confirmed after the request arrived.
     fn list(&self, world: &mut World, (number, server): (usize, usize)) -> Option<()> {
         let joined = world.watchers.iter().find_map(|other| match other.phase {
             Phase::Listing { server: same, index, .. } if same == server => Some(index),
@@ -155,7 +154,7 @@ impl Watch {
         Some(())
     }
 
-    /// `Objects::watch`: waits for the revision, or asks the window.
+    /// Resumes a watch: waits until the server has the watcher's revision, and checks that it is not compacted.
     fn resume(&self, world: &mut World, (number, server): (usize, usize)) -> Option<()> {
         let shown = world.published(server)?.clone();
         let watcher = world.watchers.get_mut(number)?;
@@ -182,7 +181,7 @@ impl Watch {
         Some(())
     }
 
-    /// A turn of `Watcher::deliver`'s loop: a window that was looked at is kept until all of it is sent.
+    /// One iteration of the server's delivery loop, which holds a version of the event window until all of it is sent.
     fn send(&self, world: &mut World, number: usize) -> Option<()> {
         let Phase::Watching { server, sent, mut queue } = world.watchers.get(number)?.phase.clone() else {
             return None;
@@ -305,13 +304,13 @@ impl Model for Watch {
             Property::sometimes("all watchers have the newest revision", |model, world: &World| {
                 world.log.len() == model.writes && all_have_the_newest(model, world)
             }),
-            Property::sometimes("a watcher is told Compacted", |_, world: &World| {
+            Property::sometimes("a watcher receives Compacted", |_, world: &World| {
                 world.watchers.iter().any(|watcher| watcher.phase == Phase::Expired)
             }),
-            Property::sometimes("a running stream is told Compacted", |_, world: &World| {
+            Property::sometimes("an open stream receives Compacted", |_, world: &World| {
                 world.watchers.iter().any(|watcher| matches!(watcher.last_sent(), Some(Item::Compacted(_))))
             }),
-            Property::sometimes("a watcher meets a server that is behind it", |_, world: &World| {
+            Property::sometimes("a server is behind a disconnected watcher", |_, world: &World| {
                 let behind = |revision| world.servers.iter().any(|server| server.published.revision < revision);
                 world.watchers.iter().any(|watcher| watcher.phase == Phase::Cut && behind(watcher.revision))
             }),
@@ -319,14 +318,14 @@ impl Model for Watch {
     }
 }
 
-/// A watcher's view is the state at its revision: no gap.
+/// A watcher's view equals the state at its revision, so no event was skipped.
 pub const VIEW: &str = "a view is the state at its revision";
-/// What a watcher gets is newer than what it got.
+/// Each message that a watcher receives is newer than the previous one.
 pub const ORDER: &str = "events come once and in order";
 /// Lists are linearizable.
-pub const LIST: &str = "a list shows every write acknowledged before it was asked for";
+pub const LIST: &str = "a list reflects every write acknowledged before the request";
 
-/// Every watcher has a stream and the newest revision.
+/// Returns whether every watcher has an open stream and the newest revision.
 pub fn all_have_the_newest(_: &Watch, world: &World) -> bool {
     let has = |watcher: &Watcher| {
         matches!(watcher.phase, Phase::Watching { .. })
@@ -336,7 +335,7 @@ pub fn all_have_the_newest(_: &Watch, world: &World) -> bool {
     world.watchers.iter().all(has)
 }
 
-/// A step that is no fault and no new write.
+/// Returns whether a step is neither a fault, a snapshot installation nor a new write.
 pub fn is_quiet(step: &Step) -> bool {
     !matches!(step, Step::Commit(_) | Step::Install(..) | Step::Crash(_) | Step::Cut(_))
 }
@@ -358,12 +357,12 @@ mod tests {
         model(&[Selection::All], &BOTH_KEYS, (2, 4, 2))
     }
 
-    /// The same with less of everything.
+    /// Like [`two_keys`], with fewer writes and a smaller window.
     fn narrow() -> Watch {
         model(&[Selection::All], &BOTH_KEYS, (2, 2, 1))
     }
 
-    /// Objects that come into a selection and leave it.
+    /// Objects that start and stop matching a selector.
     fn selective() -> Watch {
         model(&[Selection::Labelled], &LABELS, (2, 3, 1))
     }
@@ -373,20 +372,20 @@ mod tests {
         model(&[Selection::All], &[Op::Put(0, true), Op::Delete(0)], (3, 3, 1))
     }
 
-    /// Two watchers of different things.
+    /// Two watchers with different selectors.
     fn pair() -> Watch {
         model(&[Selection::All, Selection::Labelled], &[Op::Put(0, true), Op::Put(0, false)], (2, 2, 1))
     }
 
     #[test]
-    fn watchers_see_every_change_once_and_always_can_catch_up() {
-        for (name, model) in [("wide", wide()), ("selective", selective()), ("members", members()), ("pair", pair())] {
+    fn correct_model_is_safe_and_can_always_catch_up() {
+        for (name, model) in [("two keys", wide()), ("label selector", selective()), ("three servers", members()), ("two watchers", pair())] {
             assert_sound(&format!("watch, {name}"), model, (all_have_the_newest, is_quiet));
         }
     }
 
     #[test]
-    fn every_mistake_is_found() {
+    fn every_mistake_has_counterexample() {
         let mistakes: [(Mistake, Watch, &str); 14] = [
             (Mistake::ResumeRepeats, narrow(), ORDER),
             (Mistake::ResumeSkips, narrow(), VIEW),
@@ -412,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_is_not_published_leaves_a_watcher_behind_for_good() {
+    fn unpublished_snapshot_stalls_watcher_forever() {
         let broken = Watch { mistake: Some(Mistake::InstallNotPublished), ..members() };
         let (_, dead_end) = explore(&broken, all_have_the_newest, is_quiet);
         assert!(dead_end.is_some());

@@ -1,4 +1,4 @@
-//! Clients that behave badly: connections that nobody uses, bytes that mean nothing, watchers that don't read.
+//! Client faults: floods of idle connections, malformed input, and watchers that never read.
 
 use super::{Cure, Installed, Kind, leader};
 use crate::cluster::{Cluster, GRPC};
@@ -14,7 +14,7 @@ use tokio::net::TcpStream;
 const CONNECTIONS: usize = 500;
 const WATCHERS: usize = 50;
 
-/// Begins one of these faults; it ends by itself.
+/// Starts a client fault against the leader. It ends on its own after `for_ms`.
 pub(super) async fn install(cluster: &Arc<Cluster>, (kind, for_ms): (Kind, u64)) -> anyhow::Result<Installed> {
     let host = leader(cluster).await?;
     let lasting = Duration::from_millis(for_ms);
@@ -22,12 +22,12 @@ pub(super) async fn install(cluster: &Arc<Cluster>, (kind, for_ms): (Kind, u64))
         Kind::ConnectionStorm => drop(tokio::spawn(tokio::time::timeout(lasting, storm(host)))),
         Kind::Garbage => drop(tokio::spawn(tokio::time::timeout(lasting, garbage(host)))),
         Kind::SlowWatchers => drop(tokio::spawn(tokio::time::timeout(lasting, slow_watchers(cluster.clone(), host)))),
-        _ => bail!("no fault of clients"),
+        _ => bail!("not a client fault"),
     }
     Ok(Installed { hosts: vec![host], cure: Cure::Nothing })
 }
 
-/// Connections that are made, held and dropped.
+/// Repeatedly opens many connections, holds them briefly and drops them.
 async fn storm(host: Host) {
     loop {
         let mut held = Vec::with_capacity(CONNECTIONS);
@@ -38,6 +38,7 @@ async fn storm(host: Host) {
     }
 }
 
+/// Repeatedly sends malformed data, every other time after a valid HTTP/2 preface.
 async fn garbage(host: Host) {
     for round in (0..=u8::MAX).cycle() {
         if let Ok(mut stream) = TcpStream::connect((host.address(), GRPC)).await {
@@ -50,7 +51,7 @@ async fn garbage(host: Host) {
     }
 }
 
-/// Watches of everything that are opened and not read.
+/// Opens watches on all Services and never reads from them.
 async fn slow_watchers(cluster: Arc<Cluster>, host: Host) {
     let Ok(channel) = cluster.dial(host).await else { return };
     let mut held = Vec::with_capacity(WATCHERS);

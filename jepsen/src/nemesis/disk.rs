@@ -1,4 +1,5 @@
-//! Disks and clocks of servers: no room, damaged files, files gone, a clock that jumps or runs at another speed.
+//! Disk and clock faults on servers: full disks, corrupted or deleted files, and clocks that jump or run at the wrong
+//! rate.
 
 use super::{Cure, Installed, Kind, follower, leader};
 use crate::cluster::Cluster;
@@ -12,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const BALLAST: &str = "ballast";
-/// Debian's libfaketime.
+/// Path of libfaketime on Debian amd64.
 const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
-/// Time that a damaged member has to notice.
+/// Time for a corrupted member to detect the damage. Also the timeout of the status request.
 const NOTICE: Duration = Duration::from_secs(2);
 
-/// Installs one of these faults.
+/// Installs a disk, corruption or clock fault.
 pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
     match kind {
         Kind::DiskFullAtLeader => fill(cluster, leader(cluster).await?),
@@ -27,7 +28,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
         Kind::ClockFast => clock(cluster, random, "+0 x3"),
         Kind::ClockSlow => clock(cluster, random, "+0 x0.3"),
         Kind::BitFlip | Kind::Truncation | Kind::Wipe => damage(cluster, kind, random).await,
-        _ => bail!("no fault of disks or clocks"),
+        _ => bail!("not a disk or clock fault"),
     }
 }
 
@@ -39,20 +40,20 @@ fn fill(cluster: &Cluster, host: Host) -> anyhow::Result<Installed> {
     Ok(Installed { hosts: vec![host], cure: Cure::Room(host) })
 }
 
-/// Removes what fills a disk.
+/// Deletes the file that fills a server's disk.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the file cannot be deleted.
 pub fn make_room(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     Ok(fs::remove_file(cluster.data(host).join(BALLAST))?)
 }
 
-/// Variables with which a server sees a clock that can be set.
+/// Returns the environment variables that let [`set_clock`] control a server's wall clock.
 ///
 /// # Errors
-/// libfaketime is not installed.
+/// Fails if libfaketime is not installed.
 pub fn clock_environment(cluster: &Cluster, host: Host) -> anyhow::Result<Vec<(String, String)>> {
-    ensure!(Path::new(FAKETIME).exists(), "libfaketime is not installed (Debian's package faketime)");
+    ensure!(Path::new(FAKETIME).exists(), "libfaketime is not installed; install Debian's faketime package");
     set_clock(cluster, host, "+0")?;
     let file = clock_file(cluster, host).to_string_lossy().into_owned();
     let variables = [("LD_PRELOAD", FAKETIME), ("FAKETIME_TIMESTAMP_FILE", &file), ("FAKETIME_CACHE_DURATION", "1")];
@@ -67,25 +68,25 @@ fn clock_file(cluster: &Cluster, host: Host) -> PathBuf {
 fn clock(cluster: &Cluster, random: &mut Random, to: &str) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     let host = *random.pick(&servers).context("no server")?;
-    ensure!(clock_file(cluster, host).exists(), "its clock can't be set");
+    ensure!(clock_file(cluster, host).exists(), "the server does not run under libfaketime, so its clock cannot be changed");
     set_clock(cluster, host, to)?;
     Ok(Installed { hosts: vec![host], cure: Cure::Clock(host) })
 }
 
-/// Sets a server's clock, as libfaketime writes it.
+/// Sets a server's clock, in libfaketime's syntax such as `+3600` or `+0 x3`.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the clock file cannot be written.
 pub fn set_clock(cluster: &Cluster, host: Host, to: &str) -> anyhow::Result<()> {
     Ok(fs::write(clock_file(cluster, host), format!("{to}\n"))?)
 }
 
-/// Stops a follower, harms its files, and starts it again: it must not serve what it can't trust.
+/// Kills a follower, corrupts or deletes its files, and restarts it. It must not serve corrupted data.
 async fn damage(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
     let host = follower(cluster, random).await?;
     all_whole(cluster).await?;
-    ensure!(!cluster.has_joined(host), "one that joined is not let in without its data");
-    ensure!(cluster.kill(host), "it did not run");
+    ensure!(!cluster.has_joined(host), "a member that joined after bootstrap cannot rejoin without its data");
+    ensure!(cluster.kill(host), "the server was not running");
     let done = match kind {
         Kind::Wipe => {
             wipe(cluster, host)?;
@@ -101,18 +102,19 @@ async fn damage(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyh
     Ok(Installed { hosts: vec![host], cure: Cure::Wipe(host) })
 }
 
-/// Nobody else is without its data: more than a minority that lost theirs is beyond what can be promised.
+/// Fails unless every member is present, is a voter and has its data. Fairlead guarantees nothing once a majority has
+/// lost its data.
 pub(super) async fn all_whole(cluster: &Cluster) -> anyhow::Result<()> {
     let leader = leader(cluster).await?;
-    let status = cluster.status(leader, NOTICE).await.context("the leader does not answer")?;
+    let status = cluster.status(leader, NOTICE).await.context("the leader did not respond")?;
     let lacking = status.members.iter().find(|member| !member.error.is_empty() || member.revision == 0);
-    ensure!(lacking.is_none(), "{} is not whole", lacking.map(|member| member.name.as_str()).unwrap_or_default());
+    ensure!(lacking.is_none(), "member {} is unhealthy or has no data", lacking.map(|member| member.name.as_str()).unwrap_or_default());
     ensure!(status.members.len() == usize::from(cluster.servers), "a member is missing");
-    ensure!(status.members.iter().all(|member| member.voter), "a member does not vote yet");
+    ensure!(status.members.iter().all(|member| member.voter), "a member is not a voter yet");
     Ok(())
 }
 
-/// The largest file of a member's database.
+/// Returns the largest write-ahead log or SST file in a member's data directory.
 fn largest(directory: &Path) -> anyhow::Result<PathBuf> {
     let mut found: Option<(u64, PathBuf)> = None;
     let mut left = vec![directory.to_owned()];
@@ -127,13 +129,13 @@ fn largest(directory: &Path) -> anyhow::Result<PathBuf> {
             }
         }
     }
-    found.map(|(_, path)| path).context("it has no files yet")
+    found.map(|(_, path)| path).context("the member has no database files yet")
 }
 
 fn flip(path: &Path, random: &mut Random) -> anyhow::Result<()> {
     let mut file = OpenOptions::new().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
-    ensure!(length > 0, "an empty file");
+    ensure!(length > 0, "cannot flip a bit in an empty file");
     let place = SeekFrom::Start(random.below(length));
     let mut byte = [0];
     file.seek(place)?;
@@ -150,19 +152,19 @@ fn truncate(path: &Path, random: &mut Random) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes a member's files away and starts it: it gets everything back before it votes.
+/// Deletes a member's files and restarts it. It must recover its data from the others before it votes.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the files cannot be deleted or the process cannot be started.
 pub fn wipe(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     clear(cluster, host)?;
     cluster.start(host)
 }
 
-/// Ends a member and takes its files away.
+/// Kills a member and deletes its files.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the files cannot be deleted.
 pub fn clear(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     cluster.kill(host);
     let place = cluster.data(host);
@@ -173,7 +175,7 @@ pub fn clear(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     settle(cluster, host)
 }
 
-/// What the harness itself did to a disk is not to come undone when power is cut.
+/// Persists the harness's own changes to a disk, so that a later power cut does not undo them.
 fn settle(cluster: &Cluster, host: Host) -> anyhow::Result<()> {
     if let Ok(disk) = cluster.disk(host) {
         disk.command("sync")?;

@@ -1,4 +1,5 @@
-//! Members: one is removed for good, and another, with its name and an empty disk, joins, catches up and votes.
+//! Member replacement: removes a member, then adds one with the same name and an empty disk, which catches up and
+//! becomes a voter.
 
 use super::process::{ask, command};
 use super::{Cure, Installed, disk, follower};
@@ -7,10 +8,10 @@ use crate::random::Random;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between two attempts to let the newcomer vote: it has to catch up first.
+/// Delay between attempts to promote the new member, which must catch up first.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// Replaces a follower. Whoever waits for it bounds the time.
+/// Replaces a follower. Retries the promotion indefinitely, so the caller must apply a timeout.
 pub(super) async fn replace(cluster: &Arc<Cluster>, random: &mut Random) -> anyhow::Result<Installed> {
     let host = follower(cluster, random).await?;
     disk::all_whole(cluster).await?;
@@ -30,10 +31,10 @@ pub(super) async fn replace(cluster: &Arc<Cluster>, random: &mut Random) -> anyh
     Ok(Installed { hosts: vec![host], cure: Cure::Nothing })
 }
 
-/// Only what is not expected is said: it has to catch up, and to be known, first.
+/// Prints a promotion error unless it is expected while the member joins and catches up.
 fn say_unexpected(name: &str, error: &anyhow::Error) {
     let text = error.to_string();
     if !["caught up", "no member called", "learner", "leader"].iter().any(|expected| text.contains(expected)) {
-        super::process::say(&format!("{name} does not vote yet: {text}"));
+        super::process::say(&format!("failed to promote {name}; retrying: {text}"));
     }
 }

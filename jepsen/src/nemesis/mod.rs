@@ -1,6 +1,7 @@
-//! What goes wrong: kinds of faults, a seeded schedule of them that can be saved and played again, and their installation.
+//! Fault injection: the kinds of fault, seeded schedules that can be saved and replayed, and installing and healing
+//! faults.
 //!
-//! INVARIANT: a fault that was installed is healed, and a fault whose installation failed is counted as skipped, never as
+//! Invariant: every installed fault is healed. A fault that could not be installed counts as skipped, never as
 //! survived.
 
 pub mod clients;
@@ -18,36 +19,36 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Groups of faults: a scenario plans some of them, and each must have been there often enough for a verdict.
+/// A class of related faults. For a conclusive run, each class in the scenario must be injected often enough.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Class {
-    /// Processes are killed, ended, stopped for a while.
+    /// Servers are killed, terminated or paused.
     Process,
-    /// Hosts don't reach each other.
+    /// Partitions, packet loss and connection resets.
     Network,
     /// Clocks jump and drift.
     Clock,
     /// Disks are full.
     Disk,
-    /// What was not synced is gone; syncs are slow, or fail.
+    /// Unsynced data is lost, or syncs are slow or fail.
     Power,
-    /// A member's files are damaged or gone.
+    /// A member's files are corrupted or deleted.
     Corruption,
-    /// Leaders, roles and authorities are changed by hand.
+    /// An operator transfers leadership, drains or replaces a member, or rotates a CA.
     Members,
-    /// What an operator does: restarts one after the other, upgrades, backups.
+    /// Maintenance: rolling restarts, upgrades and backups.
     Operations,
-    /// Clients that behave badly.
+    /// Misbehaving clients.
     Clients,
-    /// Agents are killed, stopped, cut off.
+    /// Agents are killed, paused or disconnected, or their rules are altered.
     Agents,
 }
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[allow(missing_docs, reason = "the names are those of the field; `what` says them in words")]
+#[allow(missing_docs, reason = "the variants are named after the faults that they inject")]
 pub enum Kind {
     KillLeader,
     KillFollower,
@@ -164,7 +165,7 @@ impl Kind {
         Self::FailedSync,
     ];
 
-    /// Its group.
+    /// Returns the class of this fault.
     #[must_use]
     pub fn class(self) -> Class {
         match self {
@@ -212,31 +213,31 @@ impl Kind {
         }
     }
 
-    /// Its name, as the schedule and the report write it.
+    /// Returns the kebab-case name used in schedules and reports.
     #[must_use]
     pub fn name(self) -> String {
         serde_json::to_value(self).ok().and_then(|name| Some(name.as_str()?.to_owned())).unwrap_or_default()
     }
 }
 
-/// A fault of a schedule.
+/// A fault in a [`Schedule`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planned {
-    /// Milliseconds after the one before it in its lane was healed.
+    /// Delay in milliseconds after the previous fault in the same lane was healed.
     pub after_ms: u64,
-    /// How long it lasts.
+    /// Duration in milliseconds.
     pub for_ms: u64,
-    /// What it is.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Decides what else it needs: which follower, which byte.
+    /// Seed for the fault's own choices, such as which follower or which byte to affect.
     pub seed: u64,
 }
 
-/// Lanes of faults: each has one at a time, so that as many overlap as there are lanes.
+/// A list of lanes. Each lane runs its faults in sequence, and lanes run concurrently, so their faults overlap.
 pub type Schedule = Vec<Vec<Planned>>;
 
-/// A schedule for some seconds. Faults that stop or damage members are all in the first lane: two of them at once would
-/// leave too few for anything to be done.
+/// Generates a schedule that covers `seconds`. Faults that stop or damage members all go in the first lane, because two
+/// of them at once would leave too few members to make progress.
 #[must_use]
 pub fn schedule(kinds: &[Kind], seconds: u64, seed: u64) -> Schedule {
     let mut random = Random::new(seed);
@@ -254,7 +255,7 @@ fn lane(kinds: &[Kind], total_ms: u64, mut random: Random) -> Vec<Planned> {
     let (mut planned, mut at) = (Vec::new(), 0);
     let mut left: Vec<Kind> = Vec::new();
     while at < total_ms {
-        // Every kind once, in any order, before one comes again.
+        // Use every kind once, in random order, before repeating any.
         if left.is_empty() {
             left = kinds.to_vec();
         }
@@ -267,55 +268,55 @@ fn lane(kinds: &[Kind], total_ms: u64, mut random: Random) -> Vec<Planned> {
     planned
 }
 
-/// What became of a planned fault.
+/// The record of an injected or skipped fault.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Happened {
-    /// The kind.
+    /// The kind of fault.
     pub kind: Kind,
-    /// Seconds of the harness' clock.
+    /// Start time, in seconds on the harness's clock.
     pub begun: f64,
-    /// Seconds of the harness' clock.
+    /// End time, in seconds on the harness's clock.
     pub ended: f64,
-    /// Whom it met.
+    /// Names of the affected hosts.
     pub hosts: Vec<String>,
-    /// Why it was not installed.
+    /// The reason why the fault could not be installed, if it was skipped.
     pub skipped: Option<String>,
 }
 
-/// How an installed fault is healed.
+/// The action that heals an installed fault.
 pub enum Cure {
-    /// It is over by itself.
+    /// Nothing to do: the fault ends on its own.
     Nothing,
-    /// Start what was ended.
+    /// Start the processes that were killed or terminated.
     Start(Vec<Host>),
-    /// Let go on what was stopped.
+    /// Resume the paused processes.
     Resume(Vec<Host>),
-    /// Take rules of the network away.
+    /// Remove the packet filter rules.
     Network(network::Cut),
-    /// Make room on a disk, and start its server if it stopped.
+    /// Free the space on a full disk, and start its server if it stopped.
     Room(Host),
-    /// Set the clock right.
+    /// Reset the clock.
     Clock(Host),
-    /// Take a damaged member's files away and start it.
+    /// Delete a corrupted member's files and restart it.
     Wipe(Host),
-    /// It may lead again.
+    /// Undo the drain of a member, so that it can become the leader again.
     Undrain(Host),
-    /// Disks work again; start what stopped because of them.
+    /// Clear the disk faults, and start the servers that stopped because of them.
     Disks(Vec<Host>),
 }
 
-/// An installed fault.
+/// A fault that is in effect.
 pub struct Installed {
-    /// Whom it met.
+    /// The affected hosts.
     pub hosts: Vec<Host>,
-    /// How it ends.
+    /// The action that heals the fault.
     pub cure: Cure,
 }
 
 /// Installs a fault.
 ///
 /// # Errors
-/// Why it can't be.
+/// Fails if the fault cannot be installed now, for example because there is no leader.
 pub async fn install(cluster: &Arc<Cluster>, planned: &Planned) -> anyhow::Result<Installed> {
     let mut random = Random::new(planned.seed);
     match planned.kind.class() {
@@ -330,10 +331,10 @@ pub async fn install(cluster: &Arc<Cluster>, planned: &Planned) -> anyhow::Resul
     }
 }
 
-/// Ends a fault.
+/// Heals a fault.
 ///
 /// # Errors
-/// What could not be undone.
+/// Fails if the fault cannot be undone.
 pub async fn heal(cluster: &Arc<Cluster>, cure: Cure) -> anyhow::Result<()> {
     match cure {
         Cure::Nothing => Ok(()),
@@ -345,7 +346,7 @@ pub async fn heal(cluster: &Arc<Cluster>, cure: Cure) -> anyhow::Result<()> {
         Cure::Network(cut) => cut.heal(cluster),
         Cure::Room(host) => {
             disk::make_room(cluster, host)?;
-            // One whose disk was full stops by itself, if it is to store anything; it may be about to.
+            // A server exits when a write fails on a full disk. Give it time to do so before restarting it.
             tokio::time::sleep(Duration::from_millis(300)).await;
             cluster.start(host)
         }
@@ -356,12 +357,12 @@ pub async fn heal(cluster: &Arc<Cluster>, cure: Cure) -> anyhow::Result<()> {
     }
 }
 
-/// The leader, or an error: nobody leads.
+/// Returns the leader, or an error if there is none.
 pub(crate) async fn leader(cluster: &Cluster) -> anyhow::Result<Host> {
-    cluster.leader().await.ok_or_else(|| anyhow::anyhow!("nobody leads"))
+    cluster.leader().await.ok_or_else(|| anyhow::anyhow!("no leader"))
 }
 
-/// A server that doesn't lead.
+/// Returns a random server that is not the leader.
 pub(crate) async fn follower(cluster: &Cluster, random: &mut Random) -> anyhow::Result<Host> {
     let leader = cluster.leader().await;
     let others: Vec<Host> = cluster.server_hosts().filter(|host| Some(*host) != leader).collect();

@@ -1,5 +1,5 @@
-//! The network: hosts that don't hear each other, one way or both, packets lost, connections reset. Each fault is a table of
-//! its own in the hosts' packet filters, so that overlapping ones end independently.
+//! Network faults: symmetric and one-way partitions, packet loss and connection resets. Each fault uses its own
+//! nftables table, so overlapping faults can be healed independently.
 
 use super::{Installed, Kind, follower, leader};
 use crate::cluster::Cluster;
@@ -16,26 +16,26 @@ use std::time::Duration;
 static TABLES: AtomicU32 = AtomicU32::new(0);
 const FLAP: Duration = Duration::from_millis(200);
 
-/// Rules that were installed.
+/// The packet filter rules of one installed fault.
 pub struct Cut {
     table: String,
     hosts: Vec<Host>,
-    /// Ends the flapping.
+    /// Set on healing, to stop the thread of a flapping link.
     over: Arc<AtomicBool>,
 }
 
-/// What a host no longer takes.
+/// Rules that filter one host's incoming packets.
 struct Deaf {
     host: Host,
-    /// A statement of nft for packets that come in.
+    /// The nft statements for the input chain.
     rules: Vec<String>,
 }
 
 impl Cut {
-    /// Takes the rules away.
+    /// Removes the rules.
     ///
     /// # Errors
-    /// A table that can't be removed.
+    /// Fails if a table cannot be deleted.
     pub fn heal(self, cluster: &Cluster) -> anyhow::Result<()> {
         self.over.store(true, Ordering::Release);
         self.hosts.iter().try_for_each(|host| remove(cluster, *host, &self.table))
@@ -46,7 +46,7 @@ fn nft(cluster: &Cluster, host: Host, script: &str) -> anyhow::Result<()> {
     let mut command = cluster.hosts.on(host, "nft");
     command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
-    child.stdin.take().context("no input")?.write_all(script.as_bytes())?;
+    child.stdin.take().context("failed to open the standard input of nft")?.write_all(script.as_bytes())?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "nft on {}: {}", host.name(), String::from_utf8_lossy(&output.stderr).trim());
     Ok(())
@@ -64,8 +64,8 @@ fn remove(cluster: &Cluster, host: Host, table: &str) -> anyhow::Result<()> {
 
 fn cut(cluster: &Cluster, deaf: &[Deaf]) -> anyhow::Result<Installed> {
     let table = format!("jepsen{}", TABLES.fetch_add(1, Ordering::Relaxed));
-    let cut = Cut { table, hosts: deaf.iter().map(|deaf| deaf.host).collect(), over: Arc::default() };
-    let done = deaf.iter().try_for_each(|deaf| add(cluster, deaf, &cut.table));
+    let cut = Cut { table, hosts: deaf.iter().map(|filter| filter.host).collect(), over: Arc::default() };
+    let done = deaf.iter().try_for_each(|filter| add(cluster, filter, &cut.table));
     if let Err(error) = done {
         let _ = cut.heal(cluster);
         return Err(error);
@@ -77,13 +77,13 @@ fn from(hosts: &[Host], verdict: &str) -> Vec<String> {
     hosts.iter().map(|host| format!("ip saddr {} {verdict}", host.address())).collect()
 }
 
-/// Two groups of servers that don't hear each other.
+/// Returns the filters that separate two groups of servers in both directions.
 fn apart(one: &[Host], other: &[Host]) -> Vec<Deaf> {
     let deaf = |host: &Host, to: &[Host]| Deaf { host: *host, rules: from(to, "drop") };
     one.iter().map(|host| deaf(host, other)).chain(other.iter().map(|host| deaf(host, one))).collect()
 }
 
-/// Installs one of these faults.
+/// Installs a network fault.
 pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     let others = |of: Host| servers.iter().copied().filter(|host| *host != of).collect::<Vec<_>>();
@@ -102,7 +102,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
             apart(&[follower], &others(follower))
         }
         Kind::IsolateAll => servers.iter().flat_map(|host| hears_nothing(*host)).collect(),
-        // Two don't hear each other; whoever is left hears both.
+        // Separate two servers; the others can still reach both.
         Kind::Bridge => {
             let leader = leader(cluster).await?;
             apart(&[leader], &[follower(cluster, random).await?])
@@ -122,7 +122,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
             vec![Deaf { host: leader(cluster).await?, rules: from(&[Host::Client], "drop") }]
         }
         Kind::Flapping => return flapping(cluster, leader(cluster).await?, &servers),
-        _ => bail!("no fault of the network"),
+        _ => bail!("not a network fault"),
     };
     cut(cluster, &deaf)
 }
@@ -131,12 +131,12 @@ fn lossy(host: Host, percent: u64) -> Deaf {
     Deaf { host, rules: vec![format!("ip saddr 10.77.0.0/24 numgen random mod 100 < {percent} drop")] }
 }
 
-/// The link of a host comes and goes.
+/// Repeatedly blocks and unblocks the packets that `host` receives from the other servers.
 fn flapping(cluster: &Arc<Cluster>, host: Host, servers: &[Host]) -> anyhow::Result<Installed> {
     let others: Vec<Host> = servers.iter().copied().filter(|other| *other != host).collect();
     let deaf = Deaf { host, rules: from(&others, "drop") };
     let installed = cut(cluster, std::slice::from_ref(&deaf))?;
-    let Cure::Network(cut) = &installed.cure else { bail!("no rules") };
+    let Cure::Network(cut) = &installed.cure else { bail!("expected a network fault") };
     let (cluster, table, over) = (cluster.clone(), cut.table.clone(), cut.over.clone());
     std::thread::spawn(move || {
         while !over.load(Ordering::Acquire) {
@@ -152,7 +152,7 @@ fn flapping(cluster: &Arc<Cluster>, host: Host, servers: &[Host]) -> anyhow::Res
     Ok(installed)
 }
 
-/// No agent hears a server.
+/// Drops all packets from servers on the agents that faults may target.
 pub(super) fn agents_from_servers(cluster: &Cluster) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     ensure!(cluster.agents > 0, "no agents");

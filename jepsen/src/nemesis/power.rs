@@ -1,4 +1,4 @@
-//! Power and disks: a cut takes what was not synced, whole or to the middle of a write; syncs are slow, or fail.
+//! Power and sync faults: power cuts that drop or tear unsynced writes, and syncs that are slow or fail.
 
 use super::{Cure, Installed, Kind, follower, leader};
 use crate::cluster::Cluster;
@@ -8,18 +8,18 @@ use anyhow::{bail, ensure};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time in which one whose disk failed stops by itself: it may be about to, when the disk works again.
+/// Time for a server to exit after a disk failure. It may still be shutting down when the disk is healed.
 const STOPPING: Duration = Duration::from_secs(1);
 
-/// Each sync takes 150 ms.
+/// The disk command that delays each sync by 150 ms.
 const SLOW_SYNCS: &str = "sync-delay 150";
-/// Time in which followers store what a leader with a slow disk hasn't stored yet.
+/// Time for followers to persist entries that the leader's slow disk has not persisted yet.
 const BEHIND: Duration = Duration::from_millis(400);
 
-/// Time for a leader to be elected.
+/// Time limit for electing a leader.
 const ELECTION: Duration = Duration::from_secs(10);
 
-/// Installs one of these faults.
+/// Installs a power or sync fault.
 pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     match kind {
@@ -37,7 +37,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
             let leader = next_leader(cluster).await?;
             cluster.disk(leader)?.command(SLOW_SYNCS)?;
             tokio::time::sleep(BEHIND).await;
-            // Nobody notices that another is gone first.
+            // Pause all servers first, so that none sees another fail before it loses power itself.
             servers.iter().for_each(|host| _ = cluster.pause(*host));
             let installed = cut(cluster, servers, "lose");
             cluster.disk(leader)?.command("heal")?;
@@ -46,11 +46,11 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
         Kind::TornWrites => cut(cluster, servers, &format!("tear {}", random.below(u64::from(u32::MAX)))),
         Kind::SlowSyncs => tell(cluster, random, SLOW_SYNCS).await,
         Kind::FailedSync => tell(cluster, random, "fail-sync on").await,
-        _ => bail!("no fault of power"),
+        _ => bail!("not a power fault"),
     }
 }
 
-/// The leader, as soon as there is one.
+/// Waits for a leader to be elected and returns it.
 async fn next_leader(cluster: &Arc<Cluster>) -> anyhow::Result<Host> {
     let deadline = tokio::time::Instant::now() + ELECTION;
     loop {
@@ -63,21 +63,21 @@ async fn next_leader(cluster: &Arc<Cluster>) -> anyhow::Result<Host> {
 
 fn cut(cluster: &Cluster, hosts: Vec<Host>, words: &str) -> anyhow::Result<Installed> {
     let cut: Vec<Host> = hosts.into_iter().filter(|host| cluster.kill(*host)).collect();
-    ensure!(!cut.is_empty(), "it did not run");
+    ensure!(!cut.is_empty(), "none of the servers was running");
     for host in &cut {
         cluster.disk(*host)?.command(words)?;
     }
     Ok(Installed { hosts: cut.clone(), cure: Cure::Start(cut) })
 }
 
-/// One server's disk, the leader's as likely as another's.
+/// Sends a command to one server's disk: the leader's or a follower's, with equal probability.
 async fn tell(cluster: &Arc<Cluster>, random: &mut Random, words: &str) -> anyhow::Result<Installed> {
     let host = if random.chance(50) { leader(cluster).await? } else { follower(cluster, random).await? };
     cluster.disk(host)?.command(words)?;
     Ok(Installed { hosts: vec![host], cure: Cure::Disks(vec![host]) })
 }
 
-/// Makes disks work, and starts servers that stopped.
+/// Clears the disk faults and starts the servers that stopped.
 pub(super) async fn heal(cluster: &Cluster, hosts: Vec<Host>) -> anyhow::Result<()> {
     for host in &hosts {
         cluster.disk(*host)?.command("heal")?;

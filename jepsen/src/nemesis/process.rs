@@ -1,4 +1,5 @@
-//! Processes: killed, ended, stopped; servers restarted one after the other; leaders and roles changed by hand; agents.
+//! Process and operator faults: killing, terminating and pausing servers and agents, rolling restarts, upgrades,
+//! backups, leadership changes and CA rotation.
 
 use super::{Cure, Installed, Kind, follower, leader, network};
 use crate::cluster::Cluster;
@@ -10,14 +11,14 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Time for a command of an operator.
+/// Timeout of a CLI command.
 const COMMAND: Duration = Duration::from_secs(15);
-/// Time in which a server must come to the point where it dies.
+/// Time limit for a server to reach its failpoint and crash.
 const REACHED: Duration = Duration::from_secs(5);
-/// Between two restarts of a rolling one.
+/// Delay after each restart in a rolling restart.
 const SETTLE: Duration = Duration::from_millis(1_500);
 
-/// Installs one of these faults.
+/// Installs a process, member, maintenance or agent fault.
 pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Random) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     let majority = servers.len() / 2 + 1;
@@ -35,7 +36,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
         Kind::RollingRestart => rolling_restart(cluster).await,
         Kind::Upgrade => {
             let left = cluster.to_upgrade();
-            let host = *random.pick(&left).context("nobody runs an earlier program any more")?;
+            let host = *random.pick(&left).context("all hosts are already upgraded")?;
             let installed = terminate(cluster, host).await?;
             cluster.upgrade(host);
             Ok(installed)
@@ -56,7 +57,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
             Ok(Installed { hosts: vec![host], cure: Cure::Undrain(host) })
         }
         Kind::RotateAuthority => {
-            ensure!(cluster.admin.is_some(), "there are no certificates");
+            ensure!(cluster.admin.is_some(), "the cluster does not use TLS");
             let authority = if random.chance(50) { "client" } else { "peer" };
             command(cluster, &["cert", "rotate", authority]).await?;
             Ok(Installed { hosts: cluster.server_hosts().collect(), cure: Cure::Nothing })
@@ -70,7 +71,7 @@ pub(super) async fn install(cluster: &Arc<Cluster>, kind: Kind, random: &mut Ran
         }
         Kind::AgentsCutFromServers => network::agents_from_servers(cluster),
         Kind::TamperRules => super::rules::tamper(cluster, (agent(cluster, random)?, random)),
-        _ => bail!("no fault of processes"),
+        _ => bail!("not a process fault"),
     }
 }
 
@@ -90,14 +91,14 @@ fn some(of: &[Host], count: usize, random: &mut Random) -> Vec<Host> {
 
 fn kill(cluster: &Cluster, hosts: Vec<Host>) -> anyhow::Result<Installed> {
     let killed: Vec<Host> = hosts.into_iter().filter(|host| cluster.kill(*host)).collect();
-    ensure!(!killed.is_empty(), "it did not run");
+    ensure!(!killed.is_empty(), "none of the processes was running");
     Ok(Installed { hosts: killed.clone(), cure: Cure::Start(killed) })
 }
 
-/// Restarts a server so that it dies by itself between two steps of storing what it is asked to.
+/// Restarts a server with a failpoint that makes it crash between two steps of storing a write.
 async fn crash(cluster: &Arc<Cluster>, (servers, random): (&[Host], &mut Random)) -> anyhow::Result<Installed> {
     let host = *random.pick(servers).context("no servers")?;
-    let point = *random.pick(&[Point::BeforeWrite, Point::Written, Point::Answered]).context("no points")?;
+    let point = *random.pick(&[Point::BeforeWrite, Point::Written, Point::Answered]).context("no failpoints")?;
     let setting = failpoint::setting(point, 1 + random.below(100));
     cluster.kill(host);
     cluster.start_with(host, &[setting])?;
@@ -106,7 +107,8 @@ async fn crash(cluster: &Arc<Cluster>, (servers, random): (&[Host], &mut Random)
         if Instant::now() >= deadline {
             cluster.kill(host);
             cluster.start(host)?;
-            bail!("it did not come to {point:?}: no load, or a release, which has no such points");
+            bail!("the server did not reach failpoint {point:?}: it got too few writes, or the build has no debug \
+                 assertions");
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -114,18 +116,18 @@ async fn crash(cluster: &Arc<Cluster>, (servers, random): (&[Host], &mut Random)
 }
 
 async fn terminate(cluster: &Arc<Cluster>, host: Host) -> anyhow::Result<Installed> {
-    ensure!(cluster.runs(host), "it did not run");
+    ensure!(cluster.runs(host), "the process was not running");
     let ending = cluster.clone();
     let ended = tokio::task::spawn_blocking(move || ending.terminate(host)).await?;
     if !ended {
-        say(&format!("{} did not end within ten seconds of SIGTERM", host.name()));
+        say(&format!("{} did not exit within ten seconds of SIGTERM", host.name()));
     }
     Ok(Installed { hosts: vec![host], cure: Cure::Start(vec![host]) })
 }
 
 fn pause(cluster: &Cluster, hosts: Vec<Host>) -> anyhow::Result<Installed> {
     let paused: Vec<Host> = hosts.into_iter().filter(|host| cluster.pause(*host)).collect();
-    ensure!(!paused.is_empty(), "it did not run");
+    ensure!(!paused.is_empty(), "none of the processes was running");
     Ok(Installed { hosts: paused.clone(), cure: Cure::Resume(paused) })
 }
 
@@ -144,10 +146,10 @@ async fn restart(cluster: &Arc<Cluster>, host: Host) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Upgrades those that still run an earlier program, one after the other.
+/// Upgrades the hosts that still run the old binary, one at a time.
 ///
 /// # Errors
-/// One that doesn't start.
+/// Fails if a host cannot be restarted.
 pub async fn upgrade_all(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     for host in cluster.to_upgrade() {
         cluster.upgrade(host);
@@ -156,23 +158,23 @@ pub async fn upgrade_all(cluster: &Arc<Cluster>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Says something on the terminal.
+/// Prints an indented progress line to standard error.
 pub(crate) fn say(line: &str) {
     eprintln!("  {line}");
 }
 
-/// Runs the command line of an operator against all servers.
+/// Runs a `fairlead` CLI command against the cluster.
 ///
 /// # Errors
-/// What it said.
+/// Fails if the command fails or times out. The error includes its standard error.
 pub async fn command(cluster: &Arc<Cluster>, words: &[&str]) -> anyhow::Result<()> {
     ask(cluster, words).await.map(drop)
 }
 
-/// The same; what it printed.
+/// Like [`run_cli`], but returns the command's standard output.
 ///
 /// # Errors
-/// What it said.
+/// Fails if the command fails or times out. The error includes its standard error.
 pub async fn ask(cluster: &Arc<Cluster>, words: &[&str]) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::from(cluster.command_line());
     command.args(words).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);

@@ -1,4 +1,5 @@
-//! Rules: somebody else removes some of an agent's, of services without endpoints, so that no connection depends on them.
+//! Rule tampering: deletes some of an agent's nftables set elements, as another program might. They belong to Services
+//! without endpoints, so no connection depends on them.
 
 use super::{Cure, Installed};
 use crate::cluster::Cluster;
@@ -9,10 +10,10 @@ use serde_json::{Value, json};
 use std::io::Write as _;
 use std::process::Stdio;
 
-/// Elements that are removed at once.
+/// Maximum number of elements that one fault deletes.
 const TAKEN: usize = 5;
 
-/// Removes elements of the set that has most: the services that nobody serves.
+/// Deletes random elements from the largest set, which holds the Services without endpoints.
 pub(super) fn tamper(cluster: &Cluster, (host, random): (Host, &mut Random)) -> anyhow::Result<Installed> {
     let listed = cluster.hosts.on(host, "nft").args(["-j", "list", "table", "ip", "fairlead"]).output()?;
     ensure!(listed.status.success(), "nft: {}", String::from_utf8_lossy(&listed.stderr).trim());
@@ -30,7 +31,7 @@ pub(super) fn tamper(cluster: &Cluster, (host, random): (Host, &mut Random)) -> 
     let mut nft =
         cluster.hosts.on(host, "nft").args(["-j", "-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let text = json!({"nftables": [{"delete": {"element": element}}]}).to_string();
-    nft.stdin.take().context("no input")?.write_all(text.as_bytes())?;
+    nft.stdin.take().context("failed to open the standard input of nft")?.write_all(text.as_bytes())?;
     let done = nft.wait_with_output()?;
     ensure!(done.status.success(), "nft: {}", String::from_utf8_lossy(&done.stderr).trim());
     Ok(Installed { hosts: vec![host], cure: Cure::Nothing })

@@ -1,16 +1,16 @@
-//! What goes wrong in a simulation: servers and agents that crash, links that are cut, both ways or one, a network that is slow.
+//! Faults in a simulation: server and agent crashes, symmetric and one-way partitions, and high latency.
 
 use crate::hosts::Host;
 use crate::random::Random;
 use std::time::Duration;
 use turmoil::Sim;
 
-/// Longest time of a message while nothing is wrong, milliseconds.
+/// Maximum message latency without faults, in milliseconds.
 pub const LATENCY: u64 = 20;
-/// Faults at once.
+/// Maximum number of faults in effect at once.
 const MOST: usize = 2;
 
-/// One fault.
+/// A simulated fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     Crash(Host),
@@ -19,19 +19,19 @@ enum Fault {
     Slow(u64),
 }
 
-/// The faults of a run.
+/// Injects and heals the faults of one run.
 pub struct Faults {
     random: Random,
     servers: Vec<Host>,
     agents: Vec<Host>,
     next: Duration,
     installed: Vec<(Duration, Fault)>,
-    /// How many there were.
+    /// Number of faults injected so far.
     pub count: u32,
 }
 
 impl Faults {
-    /// None so far.
+    /// Creates an injector for the given numbers of servers and agents.
     pub fn new(random: Random, (servers, agents): (u8, u8)) -> Self {
         let servers = (1..=servers).map(Host::Server).collect();
         let agents = (1..=agents).map(Host::Agent).collect();
@@ -42,7 +42,7 @@ impl Faults {
         Duration::from_millis(from + self.random.below(to - from))
     }
 
-    /// Heals what has lasted long enough, and breaks something when it is time to.
+    /// Heals expired faults, and injects a new one when it is due.
     pub fn act(&mut self, sim: &mut Sim<'_>) {
         let now = sim.elapsed();
         let (over, left): (Vec<_>, Vec<_>) = self.installed.iter().partition(|(until, _)| *until <= now);
@@ -53,7 +53,7 @@ impl Faults {
         }
         self.next = now + self.milliseconds(100, 1_500);
         let Some(fault) = self.choose() else { return };
-        // A link that is cut twice would be healed once.
+        // Skip a second fault on the same target, because healing one would heal both.
         if self.installed.iter().any(|(_, other)| fault.meets(*other)) {
             return;
         }
@@ -76,14 +76,14 @@ impl Faults {
         })
     }
 
-    /// Everything is whole again.
+    /// Heals all active faults.
     pub fn end(&mut self, sim: &mut Sim<'_>) {
         self.installed.drain(..).for_each(|(_, fault)| heal(sim, fault));
     }
 }
 
 impl Fault {
-    /// Both are of the same thing.
+    /// Returns whether both faults affect the same host, link or setting.
     fn meets(self, other: Self) -> bool {
         match (self, other) {
             (Self::Crash(one), Self::Crash(other)) => one == other,

@@ -1,8 +1,9 @@
-//! Simulated clusters: the servers' and agents' own code, the workloads and judges of real runs, on one thread, one clock and a
-//! network that is turmoil's. A run takes seconds and is one of thousands; the same seed is the same run.
+//! Deterministic simulation: runs the real server and agent code with the harness's workloads and checkers, on one
+//! thread with a simulated clock and turmoil's network. A run takes seconds, so thousands are practical, and a seed
+//! always reproduces the same run.
 //!
-//! Each is a process of its own, since so is what libraries keep for themselves. `SIMULATIONS=1000` asks for so many runs, `SEED=7`
-//! for the first one's seed.
+//! Each run gets its own process, because libraries keep global state. `SIMULATIONS=1000` sets the number of runs, and
+//! `SEED=7` the first seed.
 
 mod faults;
 mod process;
@@ -30,14 +31,14 @@ use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream};
 
 const SERVERS: u8 = 3;
-/// Simulated time between two looks at what there is to do.
+/// Simulated time per step.
 const TICK: Duration = Duration::from_millis(1);
-/// Simulated time of faults.
+/// Simulated duration of the fault phase.
 const LOAD: Duration = Duration::from_secs(12);
-/// Tells a process which run it is.
+/// The environment variable that makes a subprocess run the simulation with this seed.
 const RUN: &str = "FAIRLEAD_SIMULATION";
 
-/// turmoil's network, in the place of the system's.
+/// turmoil's simulated network, used instead of the system's.
 struct Wire;
 
 struct Listening(TcpListener);
@@ -45,7 +46,7 @@ struct Listening(TcpListener);
 impl Network for Wire {
     fn listen(&self, address: SocketAddr) -> Opening<'_, Box<dyn Port>> {
         Box::pin(async move {
-            // A host's own address is "any" there.
+            // turmoil hosts bind the wildcard address instead of their own.
             let any = SocketAddr::from(([0, 0, 0, 0], address.port()));
             Ok(Box::new(Listening(TcpListener::bind(any).await?)) as Box<dyn Port>)
         })
@@ -78,7 +79,7 @@ fn server(number: u8, dir: &Path) -> fairlead_server::Config {
         listen_grpc: any(GRPC),
         listen_peer: any(PEER),
         listen_https: any(7443),
-        // The only real sockets. Nobody asks there.
+        // DNS uses the only real sockets. Nothing queries them.
         listen_dns: SocketAddr::from(([127, 0, 0, 1], 0)),
         listen_metrics: any(7402),
         advertise_grpc: Some(format!("{}:{GRPC}", host.address())),
@@ -113,37 +114,37 @@ fn agent(number: u8, dir: &Path) -> fairlead_agent::Config {
     }
 }
 
-/// Where a run is. The clients lead, but for the last fault's end.
+/// The progress of a run. The client task advances the phase, except that the main loop sets [`HEALED`].
 #[derive(Default)]
 struct Progress {
     phase: AtomicU8,
-    /// Simulated milliseconds from the last fault's end until every server was read and every agent had the newest state.
+    /// Simulated milliseconds from healing the last fault until every server served a read and every agent caught up.
     recovery: AtomicU64,
 }
 
 const BREAKING: u8 = 1;
 const HEALING: u8 = 2;
 const WHOLE: u8 = 3;
-/// Longest recovery.
+/// Time limit for recovery after the last fault.
 const RECOVERY: Duration = Duration::from_secs(10);
 
-/// Waits until every server answers a linearizable read, and agents have what there is.
+/// Waits until every server serves a linearizable read and all agents have caught up. Returns the time taken.
 async fn recovered(cluster: &Arc<Cluster>) -> Duration {
     let begun = Instant::now();
     for server in 1..=SERVERS {
         while Client::new(cluster, Host::Server(server)).get((registers::SPACE, "r0")).await.is_err() {
-            assert!(begun.elapsed() < RECOVERY, "n{server} can't be read");
+            assert!(begun.elapsed() < RECOVERY, "n{server} does not serve reads");
         }
     }
     while let Err(error) = wait_programmed(cluster, AGENTS).await {
         assert!(begun.elapsed() < RECOVERY, "{error:#}");
     }
-    // Either may have waited for long and then been answered.
-    assert!(begun.elapsed() < RECOVERY, "whole again only after {:?}", begun.elapsed());
+    // A single slow call above may have succeeded after the limit.
+    assert!(begun.elapsed() < RECOVERY, "recovery took {:?}", begun.elapsed());
     begun.elapsed()
 }
 
-/// What the clients do, from the first object to the last read.
+/// Runs the client side of a simulation, from creating the initial objects to the final reads.
 async fn clients(stage: Arc<Stage>, mut random: Random, run: Arc<Progress>) -> turmoil::Result {
     while stage.cluster.leader().await.is_none() {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -181,7 +182,7 @@ async fn clients(stage: Arc<Stage>, mut random: Random, run: Arc<Progress>) -> t
         return Err(format!("{converged:?}").into());
     }
     wait_programmed(&stage.cluster, AGENTS).await?;
-    // Those that were in the middle of something end.
+    // Let in-flight operations finish.
     tokio::time::sleep(Duration::from_secs(4)).await;
     for server in 0..SERVERS {
         read_from(&stage, &mut random, server).await;
@@ -189,9 +190,9 @@ async fn clients(stage: Arc<Stage>, mut random: Random, run: Arc<Progress>) -> t
     Ok(())
 }
 
-/// One run, and what it was.
+/// Runs one simulation and returns its summary line.
 fn simulate(seed: u64) -> String {
-    // A runtime keeps a task's panic to itself.
+    // Abort on any panic, because the runtime would otherwise swallow panics in tasks.
     std::panic::set_hook(Box::new(|panic| {
         eprintln!("{panic}\n{}", std::backtrace::Backtrace::force_capture());
         std::process::abort();
@@ -246,10 +247,10 @@ fn simulate(seed: u64) -> String {
     drop(sim);
     let recovery = run.recovery.load(Ordering::Relaxed);
     let line = told(seed, &stage);
-    format!("{line}, {} faults, whole again after {recovery} ms, {took:?} in all", faults.count)
+    format!("{line}, {} faults, recovered in {recovery} ms, {took:?} in total", faults.count)
 }
 
-/// Judges a run: what it was, in a line.
+/// Asserts that all checks pass, and returns a summary line with a hash of the history.
 fn told(seed: u64, stage: &Stage) -> String {
     let (history, sessions) = (lock(&stage.history).clone(), lock(&stage.watched).clone());
     let mut verdicts = checker::check(&history);
@@ -264,13 +265,13 @@ fn told(seed: u64, stage: &Stage) -> String {
     format!("seed {seed}: trace {:016x}, {done} of {} operations", trace.finish(), history.len())
 }
 
-/// Has a process run a test of this program as a simulation.
+/// Runs `test` in a subprocess that simulates `seed`.
 fn start(test: &str, seed: u64) -> Output {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", test, "--nocapture"]).env(RUN, seed.to_string()).output().unwrap()
 }
 
-/// The line that a run told.
+/// Runs a simulation in a subprocess and returns its summary line.
 fn line(test: &str, seed: u64) -> String {
     let output = start(test, seed);
     let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -283,8 +284,8 @@ fn number(variable: &str, otherwise: u64) -> u64 {
 }
 
 #[test]
-fn promises_hold_in_simulated_clusters() {
-    const TEST: &str = "simulation::promises_hold_in_simulated_clusters";
+fn guarantees_hold_in_simulation() {
+    const TEST: &str = "simulation::guarantees_hold_in_simulation";
     if std::env::var_os(RUN).is_some() {
         println!("\n{}", simulate(number(RUN, 0)));
         return;
@@ -307,8 +308,8 @@ fn promises_hold_in_simulated_clusters() {
 }
 
 #[test]
-fn the_same_seed_is_the_same_run() {
-    const TEST: &str = "simulation::promises_hold_in_simulated_clusters";
+fn same_seed_reproduces_run() {
+    const TEST: &str = "simulation::guarantees_hold_in_simulation";
     assert_eq!(line(TEST, 1), line(TEST, 1));
     assert_ne!(line(TEST, 1), line(TEST, 2));
 }

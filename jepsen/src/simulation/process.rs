@@ -1,51 +1,52 @@
-//! A process whose clock and randomness are a simulation's. libc's two functions for them are taken over, for the one thread that
-//! simulates: so hash tables, tasks that take turns, elections and timestamps are the same every time, whatever library asks.
+//! Simulated time and randomness for the current process. This module overrides libc's `clock_gettime` and `getrandom`
+//! on the simulation thread, which makes hash tables, task scheduling, elections and timestamps deterministic in every
+//! library.
 //!
-//! INVARIANT: other threads get the kernel's answers.
-#![allow(unsafe_code, reason = "functions of libc, by their names")]
+//! Invariant: other threads get the kernel's real results.
+#![allow(unsafe_code, reason = "overrides libc functions by symbol name")]
 
 use crate::random::Random;
 use nix::libc::{self, c_int, c_long, c_uint, clockid_t, size_t, ssize_t, timespec};
 use std::cell::Cell;
 use std::time::Duration;
 
-/// 2026-01-01, seconds since the epoch: when every simulation begins.
+/// Wall-clock start of every simulation (2026-01-01), in seconds since the Unix epoch.
 const EPOCH: u64 = 1_767_225_600;
-/// The same by the clock that only goes on.
+/// Start value of the monotonic clocks, in seconds.
 const UPTIME: u64 = 100_000;
 
-/// A simulation's time, nanoseconds since its beginning, and what its next random number is made of.
+/// Nanoseconds since the start of the simulation, and the state of its random number generator.
 type World = (u64, u64);
 
 thread_local! {
-    static WORLD: Cell<Option<World>> = const { Cell::new(None) };
+    static STATE: Cell<Option<World>> = const { Cell::new(None) };
 }
 
-/// From now on this thread simulates.
+/// Switches the calling thread to simulated time and randomness.
 pub fn begin(seed: u64) {
-    WORLD.set(Some((0, Random::new(seed).draw())));
+    STATE.set(Some((0, Random::new(seed).draw())));
 }
 
-/// Lets time pass.
+/// Advances the simulated clock.
 pub fn advance(by: Duration) {
     let by = u64::try_from(by.as_nanos()).unwrap_or_default();
-    WORLD.set(WORLD.get().map(|(now, next)| (now + by, next)));
+    STATE.set(STATE.get().map(|(now, next)| (now + by, next)));
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn getrandom(buffer: *mut u8, length: size_t, flags: c_uint) -> ssize_t {
-    let Some((now, mut next)) = WORLD.get() else {
-        // SAFETY: the caller's arguments, as they are.
+    let Some((now, mut next)) = STATE.get() else {
+        // SAFETY: the caller's arguments are passed on unchanged.
         let answer: c_long = unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) };
         return answer as ssize_t;
     };
     for place in 0..length {
         let mut random = Random::new(next);
         next = random.draw();
-        // SAFETY: the caller gives a buffer of so many bytes.
+        // SAFETY: the caller provides a buffer of `length` bytes.
         unsafe { buffer.add(place).write((next >> 32) as u8) };
     }
-    WORLD.set(Some((now, next)));
+    STATE.set(Some((now, next)));
     length as ssize_t
 }
 
@@ -58,14 +59,14 @@ extern "C" fn clock_gettime(clock: clockid_t, time: *mut timespec) -> c_int {
         }
         _ => 0,
     };
-    match WORLD.get() {
+    match STATE.get() {
         Some((now, _)) if since > 0 => {
             let (seconds, rest) = (since + now / 1_000_000_000, now % 1_000_000_000);
-            // SAFETY: the caller gives a place for it.
+            // SAFETY: the caller provides a valid pointer to a `timespec`.
             unsafe { time.write(timespec { tv_sec: seconds as i64, tv_nsec: rest as i64 }) };
             0
         }
-        // SAFETY: the caller's arguments, as they are.
+        // SAFETY: the caller's arguments are passed on unchanged.
         _ => unsafe { libc::syscall(libc::SYS_clock_gettime, clock, time) as c_int },
     }
 }

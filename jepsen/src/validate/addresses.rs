@@ -1,5 +1,5 @@
-//! What allocation promises: at every revision no address and no node port is held by two services, and what is held is of
-//! the ranges. Judged from the events that watchers saw.
+//! Checks address allocation, using the events that watchers received. At every revision, each ClusterIP and NodePort
+//! belongs to at most one Service and lies in the configured range.
 
 use super::{anomaly, verdict};
 use crate::history::{Anomaly, Verdict};
@@ -8,12 +8,12 @@ use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The range of ClusterIPs that servers are started with: small, so that addresses are used again and run out.
+/// The servers' ClusterIP range. It is small, so that addresses are reused and run out.
 pub const SERVICE_CIDR: &str = "10.96.0.0/25";
-/// The range of node ports.
+/// The servers' NodePort range, inclusive.
 pub const NODE_PORTS: (u16, u16) = (30_000, 30_039);
 
-/// Judges the changes that each watcher saw, over all its sessions.
+/// Checks the changes that each watcher received across all of its sessions.
 #[must_use]
 pub fn addresses(sessions: &[Session]) -> Verdict {
     let (mut found, mut held_once) = (Vec::new(), false);
@@ -21,7 +21,7 @@ pub fn addresses(sessions: &[Session]) -> Verdict {
     ordered.sort_by_key(|session| (session.watcher, session.opened));
     let mut seen = Holders::default();
     for session in ordered {
-        // A resumed session goes on where the one before it ended.
+        // A resumed session continues from the previous session's state; any other starts from scratch.
         if session.from.is_none() {
             seen = Holders::default();
         }
@@ -32,10 +32,10 @@ pub fn addresses(sessions: &[Session]) -> Verdict {
             }
         }
     }
-    if held_once { verdict(found) } else { Verdict::Unknown("nobody saw an address".to_owned()) }
+    if held_once { verdict(found) } else { Verdict::Unknown("no watcher saw an allocated address".to_owned()) }
 }
 
-/// Who holds what, and what each service holds.
+/// The owner of each ClusterIP and NodePort, and the allocations of each Service.
 #[derive(Default)]
 struct Holders {
     holders: BTreeMap<String, String>,
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_may_be_held_again_but_not_twice() {
+    fn address_may_be_reused_but_not_shared() {
         let (a, b) = (event(EventType::Added, "a", "10.96.0.7"), event(EventType::Added, "b", "10.96.0.7"));
         let gone = event(EventType::Deleted, "a", "10.96.0.7");
         assert_eq!(judge(vec![a.clone(), gone, b.clone()]), Verdict::Valid);

@@ -1,20 +1,20 @@
-//! What the death of a node means: its endpoint goes, stays away until the node is heard again, and comes back then; a node
-//! that lives is never taken for dead, however often leaders change.
+//! Checks node failure handling. A dead node's endpoint is removed, stays removed until the node reports again, and
+//! then returns. A live node is never declared dead, however often the leader changes.
 //!
-//! While there are faults a dead node's last greeting may be on its way for seconds, and bring its endpoint back for the time
-//! of one more lease: only deaths in peace are judged.
+//! During faults, a dead node's last heartbeat can be delayed by seconds and restore its endpoint for one more lease.
+//! Outages are therefore only checked if they start after the faults have ended.
 
 use super::{anomaly, verdict};
 use crate::history::Verdict;
 use crate::workload::lease::{Death, Sight};
 
-/// Nanoseconds in which the endpoint of a node that died in peace is gone: its lease of 3 s, a new leader's grace, and time
-/// for a busy machine.
+/// Time limit for removing a dead node's endpoint when there are no faults. It allows for the 3 s lease, a new leader's
+/// grace period and a busy machine.
 const GOES: u64 = 12_000_000_000;
-/// Nanoseconds in which it is back.
+/// Time limit for the endpoint to return after the node recovers.
 const COMES: u64 = 12_000_000_000;
 
-/// Judges what reads said.
+/// Checks the observed endpoint states against the node's outages.
 #[must_use]
 pub fn leases(sights: &[Sight], deaths: &[Death]) -> Verdict {
     let mut found = Vec::new();
@@ -44,7 +44,7 @@ pub fn leases(sights: &[Sight], deaths: &[Death]) -> Verdict {
             found.push(anomaly("endpoint-not-back", format!("{death:?}")));
         }
     }
-    if went || !found.is_empty() { verdict(found) } else { Verdict::Unknown("no node's endpoint went".to_owned()) }
+    if went || !found.is_empty() { verdict(found) } else { Verdict::Unknown("no endpoint removal was observed".to_owned()) }
 }
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_nodes_endpoint_goes_stays_away_and_comes_back() {
+    fn dead_node_endpoint_is_removed_until_recovery() {
         let good =
             [sight(5, true), sight(11, true), sight(14, false), sight(39, false), sight(41, false), sight(43, true)];
         assert_eq!(kinds(&good, true), [""; 0]);
@@ -78,13 +78,13 @@ mod tests {
     }
 
     #[test]
-    fn while_there_are_faults_it_may_take_its_time() {
+    fn outage_during_faults_has_no_deadline() {
         assert_eq!(kinds(&[sight(30, false), sight(35, true), sight(43, false)], false), [""; 0]);
         assert_eq!(kinds(&[sight(14, true)], false), ["unknown"]);
     }
 
     #[test]
-    fn a_read_that_overlaps_another_or_the_return_may_show_either() {
+    fn overlapping_reads_may_see_either_state() {
         let long = Sight { answered: 20 * S, ..sight(13, true) };
         assert_eq!(kinds(&[sight(14, false), long, sight(43, true)], true), [""; 0]);
         let late = Sight { answered: 41 * S, ..sight(39, true) };
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_lives_is_never_lost() {
+    fn detects_live_node_declared_dead() {
         let lost = Sight { lost: vec!["a1".to_owned()], ..sight(14, false) };
         assert_eq!(kinds(&[lost], false), ["live-node-taken-for-dead"]);
     }

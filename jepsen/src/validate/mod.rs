@@ -1,4 +1,5 @@
-//! Validators: judges of what watchers, resolvers and connections saw. Pure.
+//! Validators for the observations outside the operation history: watches, address allocation, DNS answers and node
+//! leases. Pure.
 
 pub mod addresses;
 pub mod leases;
@@ -7,10 +8,10 @@ pub mod watches;
 
 use crate::history::{Anomaly, Verdict};
 
-/// Anomalies that are kept of one validator: more of them say nothing more.
+/// Maximum number of anomalies reported per validator. More would add no information.
 const KEPT: usize = 20;
 
-/// Valid, if there is nothing.
+/// Returns [`Verdict::Valid`] if there are no anomalies, otherwise the first [`MAX_ANOMALIES`] of them.
 fn verdict(anomalies: Vec<Anomaly>) -> Verdict {
     if anomalies.is_empty() { Verdict::Valid } else { Verdict::Broken(anomalies.into_iter().take(KEPT).collect()) }
 }

@@ -1,12 +1,12 @@
-//! What DNS promises: a question that comes after an acknowledgement is answered from a state that has it, by any server,
-//! unless the answer says that it is stale. No answer, and "can't tell", are never wrong.
+//! Checks DNS answers. On any server, a query that is sent after a write was acknowledged must reflect that write,
+//! unless the answer is marked stale. Timeouts and server failures are never violations.
 
 use super::{anomaly, verdict};
 use crate::history::Verdict;
 use crate::workload::names::{Lookup, Record, Said};
 use std::collections::BTreeMap;
 
-/// Judges every question about a name whose life is known.
+/// Checks every lookup of a name whose lifetime is known.
 #[must_use]
 pub fn names(lookups: &[Lookup], records: &[Record]) -> Verdict {
     let lives: BTreeMap<&str, &Record> = records.iter().map(|record| (record.name.as_str(), record)).collect();
@@ -17,20 +17,20 @@ pub fn names(lookups: &[Lookup], records: &[Record]) -> Verdict {
         let there = record.created <= lookup.asked && lookup.answered < record.removing;
         let gone = record.removed <= lookup.asked;
         let wrong = match &lookup.said {
-            Said::Addresses(_) if gone => Some("removed before it was asked for"),
-            Said::Nothing if there => Some("created before it was asked for, and not removed"),
-            Said::Addresses(addresses) if addresses.as_slice() != [record.address] => Some("another address"),
+            Said::Addresses(_) if gone => Some("the Service was deleted before the query"),
+            Said::Nothing if there => Some("the Service was created before the query and not deleted"),
+            Said::Addresses(addresses) if addresses.as_slice() != [record.address] => Some("the address is wrong"),
             Said::Addresses(_) | Said::Nothing => None,
             Said::Failure | Said::Silence => continue,
         };
         judged += 1;
         if let Some(why) = wrong {
             let what =
-                format!("n{} said {:?} of {}: {why} ({record:?}, {lookup:?})", lookup.node, lookup.said, lookup.name);
+                format!("n{} answered {:?} for {}: {why} ({record:?}, {lookup:?})", lookup.node, lookup.said, lookup.name);
             found.push(anomaly("stale-dns", what));
         }
     }
-    if judged == 0 { Verdict::Unknown("no answer of DNS could be judged".to_owned()) } else { verdict(found) }
+    if judged == 0 { Verdict::Unknown("no DNS answer could be checked".to_owned()) } else { verdict(found) }
 }
 
 #[cfg(test)]
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_judged_by_what_was_acknowledged_before_they_were_asked_for() {
+    fn answers_must_reflect_acknowledged_writes() {
         let address = "10.96.0.7".parse().unwrap();
         let record = Record { name: "d".into(), address, created: 10, removing: 50, removed: 60 };
         let ask = |asked, said, stale| {

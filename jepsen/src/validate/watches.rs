@@ -1,6 +1,9 @@
-//! What watches promise: events in the order of their revisions, each once, none left out between where a stream began and
-//! what it last told, the same on every server; a bookmark only after all that it covers; a state to begin with that is no
-//! older than any write acknowledged before the watch was asked for.
+//! Checks the watch guarantees:
+//!
+//! - Events arrive once and in revision order, with no gaps between the start of a stream and its last message.
+//! - All servers deliver the same events.
+//! - A bookmark follows all events that it covers.
+//! - The initial state reflects every write that was acknowledged before the watch was opened.
 
 use super::{anomaly, verdict};
 use crate::history::{Anomaly, Answer, Call, Operation, Verdict};
@@ -9,7 +12,7 @@ use crate::workload::{lists, registers, set};
 use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 
-/// Judges all watchers' sessions, with the writes that clients know of.
+/// Checks all watch sessions against each other and against the acknowledged writes.
 #[must_use]
 pub fn watches(sessions: &[Session], history: &[Operation]) -> Verdict {
     let mut found = Vec::new();
@@ -22,19 +25,19 @@ pub fn watches(sessions: &[Session], history: &[Operation]) -> Verdict {
     }
     written(history, &log, (sessions, &mut found));
     starts(sessions, history, &mut found);
-    if log.is_empty() { Verdict::Unknown("no watcher saw an event".to_owned()) } else { verdict(found) }
+    if log.is_empty() { Verdict::Unknown("no watcher received an event".to_owned()) } else { verdict(found) }
 }
 
 fn place(session: &Session) -> String {
     format!("watcher {} at n{} from {:?}", session.watcher, session.node, session.from)
 }
 
-/// Events after the initial state.
+/// Returns the events after the initial state.
 fn later(session: &Session) -> impl Iterator<Item = &Event> {
     session.events.iter().filter(|event| !event.initial)
 }
 
-/// The revision that a session's later events follow; `None`: the initial state never became complete.
+/// Returns the revision after which a session's live events start, or `None` if its initial state never completed.
 fn base(session: &Session) -> Option<u64> {
     let end = session.events.iter().find(|event| event.initial && event.kind == EventType::Bookmark);
     session.from.or(end.map(|event| event.revision))
@@ -43,7 +46,7 @@ fn base(session: &Session) -> Option<u64> {
 fn order(session: &Session, found: &mut Vec<Anomaly>) {
     let Some(mut last) = base(session) else { return };
     for event in session.events.iter().filter(|event| event.initial && event.revision > last) {
-        let what = format!("{}: the state up to {last} holds {} of {}", place(session), event.key, event.revision);
+        let what = format!("{}: the initial state at revision {last} contains {} of revision {}", place(session), event.key, event.revision);
         found.push(anomaly("initial-state-from-later", what));
     }
     for event in later(session) {
@@ -58,7 +61,7 @@ fn order(session: &Session, found: &mut Vec<Anomaly>) {
 
 type Log = BTreeMap<u64, Event>;
 
-/// One log of what all saw; two that differ about a revision.
+/// Merges all sessions' events into one log, and reports sessions that disagree about a revision.
 fn agreed(sessions: &[Session], found: &mut Vec<Anomaly>) -> Log {
     let mut log = Log::new();
     for session in sessions {
@@ -66,7 +69,7 @@ fn agreed(sessions: &[Session], found: &mut Vec<Anomaly>) -> Log {
             match log.get(&event.revision) {
                 Some(known) if known != event => {
                     let what =
-                        format!("{}: revision {} is {event:?}, elsewhere {known:?}", place(session), event.revision);
+                        format!("{}: revision {} is {event:?}, but another session received {known:?}", place(session), event.revision);
                     found.push(anomaly("watchers-disagree", what));
                 }
                 Some(_) => {}
@@ -77,7 +80,7 @@ fn agreed(sessions: &[Session], found: &mut Vec<Anomaly>) -> Log {
     log
 }
 
-/// What a session left out of what others saw.
+/// Reports the first event that other sessions received and this one skipped.
 fn gaps(session: &Session, log: &Log, found: &mut Vec<Anomaly>) {
     let Some(base) = base(session) else { return };
     let Some(end) = later(session).map(|event| event.revision).max() else { return };
@@ -86,13 +89,13 @@ fn gaps(session: &Session, log: &Log, found: &mut Vec<Anomaly>) {
     for revision in log.range(base.saturating_add(1)..=end).map(|(revision, _)| *revision) {
         while own.next_if(|own| *own < revision).is_some() {}
         if own.peek() != Some(&revision) {
-            let what = format!("{}: told up to {end}, and never of revision {revision}", place(session));
+            let what = format!("{}: reached revision {end} but never received revision {revision}", place(session));
             return found.push(anomaly("watch-gap", what));
         }
     }
 }
 
-/// Acknowledged writes that a watcher passed over, or saw otherwise.
+/// Reports acknowledged writes that a watcher skipped or received with different content.
 fn written(history: &[Operation], log: &Log, (sessions, found): (&[Session], &mut Vec<Anomaly>)) {
     let spans: Vec<(u64, u64)> = sessions
         .iter()
@@ -115,7 +118,7 @@ fn written(history: &[Operation], log: &Log, (sessions, found): (&[Session], &mu
                 found.push(Anomaly { kind: "watch-differs-from-write", what, operations: vec![place] });
             }
             None if spans.iter().any(|(base, end)| *base < revision && revision <= *end) => {
-                let what = format!("{key} = {value} was acknowledged at {revision}, which a watcher passed over");
+                let what = format!("{key} = {value} was acknowledged at {revision}, which a watcher skipped");
                 found.push(Anomaly { kind: "watch-gap", what, operations: vec![place] });
             }
             None => {}
@@ -123,12 +126,12 @@ fn written(history: &[Operation], log: &Log, (sessions, found): (&[Session], &mu
     }
 }
 
-/// A value, or a list that ends with it.
+/// Returns whether `text` is `value` or a comma-separated list that ends with it.
 fn holds(text: &str, value: u64) -> bool {
     text.rsplit(',').next().is_some_and(|last| last.parse() == Ok(value))
 }
 
-/// A state that is older than what was acknowledged before it was asked for.
+/// Reports initial states that are older than a revision returned to a client before the watch was opened.
 fn starts(sessions: &[Session], history: &[Operation], found: &mut Vec<Anomaly>) {
     let mut acknowledged: Vec<(u64, u64)> =
         history.iter().filter_map(|operation| Some((operation.returned, operation.revision()?))).collect();
@@ -144,7 +147,7 @@ fn starts(sessions: &[Session], history: &[Operation], found: &mut Vec<Anomaly>)
         if let Some(base) = base(session)
             && base < known
         {
-            let what = format!("{}: begins at {base}, and {known} had been acknowledged", place(session));
+            let what = format!("{}: starts at revision {base}, but revision {known} was already acknowledged", place(session));
             found.push(anomaly("watch-starts-in-the-past", what));
         }
     }
@@ -194,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_stream_and_one_that_resumes_pass() {
+    fn complete_and_resumed_streams_pass() {
         let one = session(None, vec![event(3), bookmark(4, true), event(5), event(7), bookmark(8, false)]);
         let one = Session {
             events: one.events.into_iter().enumerate().map(|(i, e)| Event { initial: i < 2, ..e }).collect(),
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn every_broken_promise_is_found() {
+    fn detects_watch_violations() {
         let whole = || session(Some(4), vec![event(5), event(6), event(7)]);
         let cases: [(&str, Vec<Session>, Vec<Operation>); 8] = [
             ("watch-order", vec![session(Some(4), vec![event(6), event(5)])], vec![]),

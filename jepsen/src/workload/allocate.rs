@@ -1,16 +1,17 @@
-//! Services that take addresses and node ports out of small ranges and give them back; what each had, watchers see.
+//! The allocation workload: creates and deletes Services that take ClusterIPs and NodePorts from small ranges. The
+//! watchers record the allocations.
 
 use super::{Actor, Stage};
 use crate::client::{Failed, service};
 use crate::random::Random;
 use std::sync::Arc;
 
-/// Their namespace.
+/// The namespace of this workload's Services.
 pub const SPACE: &str = "jepsen-addresses";
-/// Services of one client at once.
+/// A client that owns more Services than this deletes one next.
 const KEPT: usize = 12;
 
-/// One client.
+/// Runs one client until the run stops.
 pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     let mut actor = Actor::new(stage, random, number);
     let mut mine: Vec<String> = Vec::new();
@@ -34,7 +35,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
                 }
                 Err(failed) => {
                     if matches!(failed, Failed::Unknown(_)) {
-                        mine.push(name); // It may be there: it is removed some day.
+                        mine.push(name); // It may exist, so delete it later.
                     }
                     Some(failed)
                 }

@@ -1,5 +1,5 @@
-//! Connections from the nodes through a VIP to the pods behind it, all the time: none may fail, whatever becomes of servers
-//! and agents.
+//! The connection workload: nodes continuously connect through a ClusterIP to the pods behind it. No connection may
+//! fail, whatever happens to servers and agents.
 
 use super::Stage;
 use crate::cluster::{POD_PORT, lock};
@@ -12,28 +12,28 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Time for one connection, its question and its answer.
+/// Timeout for connecting, and for each read.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Failures that are kept word for word.
+/// Maximum number of failure messages to retain.
 const KEPT: usize = 20;
 
-/// What became of them.
+/// The results of the connection workload.
 #[derive(Default)]
 pub struct Connections {
-    /// Answered by a pod.
+    /// Number of connections that got a response from a pod.
     pub answered: AtomicU64,
-    /// Not answered.
+    /// Number of connections that failed.
     pub failed: AtomicU64,
-    /// Some of the failures: when, where, why.
+    /// The first failures, each with its time, node and error.
     pub failures: Mutex<Vec<String>>,
-    /// The pod of each node: set, it ends.
+    /// Per node, the flag that stops its pod.
     pods: Mutex<BTreeMap<u8, Arc<AtomicBool>>>,
 }
 
-/// The process of a node's next pod: answers each connection with its node's number.
+/// Starts a thread that acts as a node's pod and responds to each connection with the node's number.
 ///
 /// # Errors
-/// Its host can't be entered, or its port not be listened on.
+/// Fails if the pod's address cannot be added, the namespace cannot be entered, or the port cannot be bound.
 pub fn begin_pod(stage: &Arc<Stage>, (agent, generation): (u8, u8)) -> anyhow::Result<()> {
     let address = pod_address(agent, generation);
     stage.cluster.hosts.exec(Host::Agent(agent), &format!("ip addr replace {address}/32 dev lo"))?;
@@ -54,7 +54,7 @@ pub fn begin_pod(stage: &Arc<Stage>, (agent, generation): (u8, u8)) -> anyhow::R
         while !inside.is_stopped() {
             match listener.accept() {
                 Ok((stream, _)) => drop(answer(stream, agent)),
-                // Whoever was connected when it was told to end is answered.
+                // Stop only once the accept queue is empty, so that established connections get a response.
                 Err(error) if error.kind() == ErrorKind::WouldBlock && over.load(Ordering::Acquire) => return,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(Duration::from_micros(300)),
                 Err(_) => {}
@@ -64,7 +64,7 @@ pub fn begin_pod(stage: &Arc<Stage>, (agent, generation): (u8, u8)) -> anyhow::R
     opened.recv()?
 }
 
-/// Ends the process of a node's pod: who connects to it from now on is refused.
+/// Stops a node's pod, so that new connections to it are refused.
 pub fn end_pod(stage: &Stage, agent: u8) {
     if let Some(over) = lock(&stage.connections.pods).remove(&agent) {
         over.store(true, Ordering::Release);
@@ -78,7 +78,7 @@ fn answer(mut stream: TcpStream, agent: u8) -> std::io::Result<()> {
     stream.write_all(&[agent])
 }
 
-/// A client on a node: one connection after the other through a VIP.
+/// Spawns a thread on a node that makes one connection after another to `vip`.
 pub fn connect_on(stage: &Arc<Stage>, (agent, vip): (u8, IpAddr)) {
     let stage = stage.clone();
     std::thread::spawn(move || {
@@ -88,7 +88,7 @@ pub fn connect_on(stage: &Arc<Stage>, (agent, vip): (u8, IpAddr)) {
         while !stage.is_stopped() {
             match once(SocketAddr::new(vip, 80)) {
                 Ok(()) => drop(stage.connections.answered.fetch_add(1, Ordering::Relaxed)),
-                // A stopped run takes its pods away.
+                // The pods stop when the run does, so this failure is expected.
                 Err(_) if stage.is_stopped() => return,
                 Err(error) => {
                     stage.connections.failed.fetch_add(1, Ordering::Relaxed);
@@ -104,11 +104,11 @@ pub fn connect_on(stage: &Arc<Stage>, (agent, vip): (u8, IpAddr)) {
     });
 }
 
-/// One connection, one question, one answer.
+/// Connects, sends one byte and reads the one-byte response.
 fn once(vip: SocketAddr) -> anyhow::Result<()> {
     let mut stream = TcpStream::connect_timeout(&vip, PATIENCE).context("connecting")?;
     let from = stream.local_addr()?;
     stream.set_read_timeout(Some(PATIENCE))?;
-    stream.write_all(&[0]).with_context(|| format!("asking from {from}"))?;
-    stream.read_exact(&mut [0]).with_context(|| format!("waiting for an answer at {from}"))
+    stream.write_all(&[0]).with_context(|| format!("sending the request from {from}"))?;
+    stream.read_exact(&mut [0]).with_context(|| format!("waiting for the response on {from}"))
 }

@@ -1,4 +1,5 @@
-//! Real kubectl on the registers: what it writes and reads is judged together with what clients of gRPC do.
+//! The kubectl workload: reads and writes the registers with a real kubectl. Its operations are checked together with
+//! those of the gRPC clients.
 
 use super::registers::{KEYS, SPACE, name};
 use super::{Actor, Stage};
@@ -17,20 +18,20 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
-/// Time for one run: kubectl itself tries reads for as long as it is let.
+/// Timeout of one invocation. Without it, kubectl would keep retrying reads.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Refusals after which nothing was written, as kubectl prints them.
+/// Error reasons, as kubectl prints them, which guarantee that nothing was written.
 const REFUSED: [&str; 5] = ["(Conflict)", "(NotFound)", "(Invalid)", "(BadRequest)", "(TooManyRequests)"];
 
-/// One client. A process takes much more of the machine than a call: it pauses in between.
+/// Runs one kubectl client until the run stops. It pauses between invocations, which cost much more than gRPC calls.
 pub async fn client(stage: Arc<Stage>, random: Random, (number, program): (u8, PathBuf)) {
     let mut actor = Actor::new(stage, random, number);
     let cluster = actor.stage.cluster.clone();
     if cluster.admin.is_some() {
-        // The address in it is one for all: each run says its server's.
+        // The URL in the kubeconfig is a placeholder: each invocation overrides it with `--server`.
         let (url, to) = (url(&cluster, Host::Server(1)), kubeconfig(&cluster).to_string_lossy().into_owned());
         if let Err(error) = process::ask(&cluster, &["kubeconfig", "--url", &url, "--output", &to]).await {
-            return process::say(&format!("no kubectl: {error:#}"));
+            return process::say(&format!("skipping the kubectl workload: failed to create a kubeconfig: {error:#}"));
         }
     }
     while !actor.stage.is_stopped() {
@@ -49,7 +50,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, (number, program): (u8, P
     }
 }
 
-/// Reads a register in a list of one: only lists say as of which revision they are.
+/// Reads a register with a single-item list, because only list responses include the revision of the read.
 async fn read(actor: &mut Actor, program: &Path, key: &str) -> Option<(Value, u64)> {
     let called = actor.stage.now();
     let path = format!("/api/v1/namespaces/{SPACE}/services?fieldSelector=metadata.name%3D{key}");
@@ -59,7 +60,7 @@ async fn read(actor: &mut Actor, program: &Path, key: &str) -> Option<(Value, u6
             revision(&list)
                 .map_or_else(|| Answer::Refused("no revision".to_owned()), |revision| Answer::Value { value, revision })
         }
-        // A read that fails did nothing.
+        // A failed read has no effect.
         Err(Failed::Refused(why) | Failed::Unknown(why)) => Answer::Refused(why),
     };
     let held = if let Answer::Value { value, .. } = &answer { *value } else { None };
@@ -67,7 +68,7 @@ async fn read(actor: &mut Actor, program: &Path, key: &str) -> Option<(Value, u6
     held
 }
 
-/// Writes a register whatever it holds, by either way of applying a manifest.
+/// Writes a register unconditionally, with client-side or server-side apply.
 async fn apply(actor: &mut Actor, program: &Path, key: &str) {
     let value = actor.stage.value();
     let called = actor.stage.now();
@@ -84,7 +85,7 @@ async fn apply(actor: &mut Actor, program: &Path, key: &str) {
     actor.note((Call::Write(key.to_owned(), value), called), answer).await;
 }
 
-/// Writes a register: whatever it holds, or only if it is still what was read.
+/// Writes a register with `kubectl annotate`, conditionally if an earlier read's value and revision are given.
 async fn annotate(actor: &mut Actor, program: &Path, (key, read): (&str, Option<(Value, u64)>)) {
     let to = actor.stage.value();
     let called = actor.stage.now();
@@ -98,7 +99,7 @@ async fn annotate(actor: &mut Actor, program: &Path, (key, read): (&str, Option<
     actor.note((call, called), answer).await;
 }
 
-/// What a register's object holds, and since which revision.
+/// Returns the value in a register's object and the revision that wrote it.
 fn held(object: &serde_json::Value) -> Option<(Value, u64)> {
     let value = object.get("metadata")?.get("annotations")?.get(VALUE)?;
     Some((value.as_str()?.parse().ok()?, revision(object)?))
@@ -116,7 +117,7 @@ fn written(printed: Result<serde_json::Value, Failed>) -> Answer {
     }
 }
 
-/// Runs kubectl against the actor's server; what it printed.
+/// Runs kubectl against the worker's server and returns its JSON output.
 async fn run(actor: &Actor, program: &Path, told: (&[&str], &str)) -> Result<serde_json::Value, Failed> {
     match tokio::time::timeout(PATIENCE, start(program, (&actor.stage.cluster, actor.client.host), told)).await {
         Ok(Ok(printed)) => {
@@ -124,11 +125,11 @@ async fn run(actor: &Actor, program: &Path, told: (&[&str], &str)) -> Result<ser
             printed
         }
         Ok(Err(error)) => Err(Failed::Unknown(format!("{error:#}"))),
-        Err(_) => Err(Failed::Unknown("no answer in time".to_owned())),
+        Err(_) => Err(Failed::Unknown("kubectl timed out".to_owned())),
     }
 }
 
-/// What kubectl is told of a cluster with certificates; in another there is no such file.
+/// Returns the path of the kubeconfig. The file only exists if the cluster uses TLS.
 fn kubeconfig(cluster: &Cluster) -> PathBuf {
     cluster.dir.join("kubeconfig")
 }
@@ -147,7 +148,7 @@ async fn start(
     command.args(["--server", &url(cluster, host), "--request-timeout=3s"]).args(words);
     command.env_clear().env("HOME", cluster.dir.join("kubectl")).env("KUBECONFIG", kubeconfig(cluster));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().context("kubectl can't be started")?;
+    let mut child = command.spawn().context("failed to start kubectl")?;
     if let Some(mut stdin) = child.stdin.take() {
         stdin.write_all(input.as_bytes()).await?;
     }

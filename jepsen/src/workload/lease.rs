@@ -1,5 +1,5 @@
-//! A node dies: its agent is killed, or stands still and then goes on as if nothing had been. Its endpoint must go, stay away
-//! as long as nobody hears of the node, and come back with it.
+//! The node failure workload: kills or pauses a node's agent, then restarts or resumes it. The node's endpoint must be
+//! removed, stay removed while the node is silent, and return with the node.
 
 use super::Actor;
 use crate::cluster::lock;
@@ -7,41 +7,41 @@ use crate::hosts::Host;
 use fairlead_proto::v1::Kind;
 use std::time::Duration;
 
-/// The service with the one endpoint, and its pod's label.
+/// The name of this workload's Service, which has one endpoint, and the `app` label of its pod.
 pub const APP: &str = "lease";
-/// How long the endpoint is looked at until it is gone, or back. While leaders change that may take long.
+/// Time limit for the endpoint to be removed or to return. This can take long while leaders change.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// How long it is looked at when it is gone.
+/// How long to keep the node down and poll after its endpoint was removed.
 const GONE: Duration = Duration::from_millis(700);
 const BETWEEN: Duration = Duration::from_millis(60);
 
-/// What a linearizable read said.
+/// The endpoint's state according to one linearizable read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sight {
-    /// The server, from 1.
+    /// The server that was queried, numbered from 1.
     pub node: u8,
-    /// When it was asked.
+    /// When the request was sent.
     pub asked: u64,
-    /// When it was answered.
+    /// When the response arrived.
     pub answered: u64,
-    /// The endpoint gets connections.
+    /// Whether the endpoint was ready.
     pub ready: bool,
-    /// Nodes of other endpoints that are taken for dead. None of them ever is.
+    /// The nodes of other Services' endpoints that were declared dead. Must always be empty.
     pub lost: Vec<String>,
 }
 
-/// A time without the node.
+/// A period in which the node's agent was killed or paused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Death {
-    /// Nothing came from it any more.
+    /// A time just after the agent stopped.
     pub died: u64,
-    /// Before anything came again.
+    /// A time just before the agent was restarted or resumed.
     pub revived: u64,
-    /// It died when all faults were over.
+    /// Whether the outage started after the fault phase had ended.
     pub peace: bool,
 }
 
-/// The node dies, until its endpoint is gone for a while, and comes back.
+/// Stops the node's agent until its endpoint has been gone for a while, then restores it and waits for the endpoint.
 pub async fn die(actor: &mut Actor) {
     let stage = actor.stage.clone();
     let (cluster, host, peace) = (&stage.cluster, stage.cluster.frail(), stage.is_at_peace());
@@ -62,12 +62,12 @@ pub async fn die(actor: &mut Actor) {
     lock(&stage.deaths).push(Death { died, revived: stage.now(), peace });
     cluster.resume(host);
     if let Err(error) = cluster.start(host) {
-        eprintln!("  {} does not start: {error:#}", host.name());
+        eprintln!("  failed to start {}: {error:#}", host.name());
     }
     look_until(actor, true).await;
 }
 
-/// Looks until the endpoint is as wanted, for a limited time; whether it was.
+/// Polls until the endpoint's readiness equals `ready`. Returns `false` on timeout or if the run stops.
 async fn look_until(actor: &mut Actor, ready: bool) -> bool {
     let begun = tokio::time::Instant::now();
     while begun.elapsed() < PATIENCE && !actor.stage.is_stopped() {
@@ -78,7 +78,7 @@ async fn look_until(actor: &mut Actor, ready: bool) -> bool {
     false
 }
 
-/// Asks any server.
+/// Reads the endpoints from a random server and records the observation. Returns whether the endpoint is ready.
 async fn look(actor: &mut Actor) -> Option<bool> {
     tokio::time::sleep(BETWEEN).await;
     actor.roam();

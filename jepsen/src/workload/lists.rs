@@ -1,5 +1,5 @@
-//! Lists: appended to by a read and a write that holds only at the revision read, retried by request id until it is decided;
-//! and all of them read at one revision.
+//! The list workload. An append reads the list and writes it back conditionally, retrying with the same request ID
+//! until the outcome is known. A read fetches all lists at one revision.
 
 use super::registers::write_answer;
 use super::{Actor, Stage};
@@ -10,20 +10,20 @@ use fairlead_proto::v1::{Kind, RequestId, Service};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Their namespace.
+/// The namespace of the lists.
 pub const SPACE: &str = "jepsen-lists";
-/// How many there are at first.
+/// Number of lists.
 pub const KEYS: u64 = 8;
-/// Name of a list.
+/// Returns the name of list `number`.
 #[must_use]
 pub fn name(number: u64) -> String {
     format!("l{number}")
 }
 
-/// Attempts at one append with its request id, until it stays unknown.
+/// Maximum number of attempts of one append, after which its outcome is left unknown.
 const ATTEMPTS: u32 = 20;
 
-/// One client.
+/// Runs one client until the run stops.
 pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     let mut actor = Actor::new(stage, random, number);
     let client = format!("jepsen-lists-{}-{number}", actor.random.draw());
@@ -40,7 +40,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     }
 }
 
-/// Reads all lists at one revision.
+/// Reads all lists at one revision and records the operation.
 pub async fn read(actor: &mut Actor) {
     let called = actor.stage.now();
     let (keys, answer) = match actor.client.list((Kind::Service, SPACE)).await {
@@ -68,19 +68,19 @@ async fn append(actor: &mut Actor, key: &str, id: RequestId) {
             }
             persist(actor, &changed, &id).await
         }
-        Ok((None, _)) => Answer::Refused("the list isn't there".to_owned()),
+        Ok((None, _)) => Answer::Refused("the list does not exist".to_owned()),
         Err(failed) => failed.into(),
     };
     actor.note((Call::Append(key.to_owned(), value), called), answer).await;
 }
 
-/// Sends one write until it is decided: with its request id it is executed once, whoever takes it.
+/// Retries a write until its outcome is known. The request ID ensures that it is executed at most once on any server.
 async fn persist(actor: &mut Actor, object: &Service, id: &RequestId) -> Answer {
     let mut doubt = None;
     for _ in 0..ATTEMPTS {
         match actor.client.update(object.clone().into(), Some(id.clone())).await {
             Ok(answer) => return write_answer(&answer),
-            // What was refused before it was proposed says nothing of an earlier attempt that may have been.
+            // A rejection before the write was proposed does not rule out that an earlier attempt took effect.
             Err(Failed::Refused(why)) if doubt.is_none() || why == "conflict" => return Answer::Refused(why),
             Err(Failed::Refused(_)) => {}
             Err(Failed::Unknown(why)) => doubt = Some(why),

@@ -1,5 +1,5 @@
-//! What clients do while everything is broken, and what they write down. Each workload is a number of endless tasks; none
-//! of them judges what it sees.
+//! The client workloads that run during faults, and the observations that they record. Each workload consists of tasks
+//! that loop until the run stops. Workloads only record; the checkers evaluate the results afterwards.
 
 pub mod allocate;
 pub mod dataplane;
@@ -24,40 +24,40 @@ use std::time::{Duration, Instant};
 /// Namespaces of the objects that workloads write.
 pub const NAMESPACES: [&str; 5] = [registers::SPACE, lists::SPACE, set::SPACE, allocate::SPACE, names::SPACE];
 
-/// Where a run takes place and what it leaves behind.
+/// State shared by the tasks of a run: the cluster, the clock and everything that the workloads record.
 pub struct Stage {
-    /// The processes.
+    /// The cluster under test.
     pub cluster: Arc<Cluster>,
-    /// The harness' clock begins here.
+    /// The origin of the harness's clock.
     pub begun: Instant,
     stopped: AtomicBool,
     peace: AtomicBool,
     processes: AtomicU32,
     values: AtomicU64,
-    /// Every operation that ended, in the order of their ends.
+    /// All finished operations, in completion order.
     pub history: Mutex<Vec<Operation>>,
-    /// What watchers saw.
+    /// The finished watch sessions.
     pub watched: Mutex<Vec<watchers::Session>>,
-    /// What resolvers were told.
+    /// The DNS lookups and their answers.
     pub lookups: Mutex<Vec<names::Lookup>>,
-    /// When names came and went.
+    /// The lifetimes of the Services that the DNS workload created.
     pub records: Mutex<Vec<names::Record>>,
-    /// Runs of kubectl that did what they were asked.
+    /// Number of successful kubectl invocations.
     pub kubectl: AtomicU64,
-    /// Connections through VIPs.
+    /// Results of the connections through the ClusterIP.
     pub connections: dataplane::Connections,
-    /// Pods that were drained and replaced.
+    /// Number of pods that were drained and replaced.
     pub replaced: AtomicU64,
-    /// What reads said of the endpoint of the node that dies.
+    /// Observations of the endpoint on the node that the node failure workload stops.
     pub sights: Mutex<Vec<lease::Sight>>,
-    /// When it died and came back.
+    /// The outages of that node.
     pub deaths: Mutex<Vec<lease::Death>>,
-    /// What the operator is at, or what its last command failed with.
+    /// The operator workload's current activity, or the error of its last command.
     pub occupied: Mutex<String>,
 }
 
 impl Stage {
-    /// An empty stage.
+    /// Creates a context with no observations and starts its clock.
     #[must_use]
     pub fn new(cluster: Arc<Cluster>) -> Self {
         Self {
@@ -80,35 +80,35 @@ impl Stage {
         }
     }
 
-    /// Nanoseconds of the harness' clock.
+    /// Returns the time on the harness's clock, in nanoseconds.
     #[must_use]
     pub fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX - 1)
     }
 
-    /// Ends every workload.
+    /// Signals all workloads to stop.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Release);
     }
 
-    /// Workloads have to end.
+    /// Returns whether the workloads must stop.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Nothing is broken from now on.
+    /// Records that the fault phase has ended.
     pub fn make_peace(&self) {
         self.peace.store(true, Ordering::Release);
     }
 
-    /// All faults are over.
+    /// Returns whether the fault phase has ended.
     #[must_use]
     pub fn is_at_peace(&self) -> bool {
         self.peace.load(Ordering::Acquire)
     }
 
-    /// A value that nobody else writes.
+    /// Returns a value that is unique within the run.
     pub fn value(&self) -> u64 {
         self.values.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -117,27 +117,27 @@ impl Stage {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Operations that were answered, so far.
+    /// Returns the number of successful operations so far.
     #[must_use]
     pub fn done(&self) -> usize {
         lock(&self.history).iter().filter(|operation| operation.is_done()).count()
     }
 }
 
-/// A client that writes its operations down.
+/// A workload client that records its operations in the history.
 pub struct Actor {
-    /// Where.
+    /// The run's shared context.
     pub stage: Arc<Stage>,
-    /// Its choices.
+    /// The source of this worker's random choices.
     pub random: Random,
-    /// Its connection.
+    /// The connection to the current server.
     pub client: Client,
     process: u32,
     roams: bool,
 }
 
 impl Actor {
-    /// The `number`-th one. Every second one stays with its server, whatever becomes of it.
+    /// Creates worker `number`. Even-numbered workers stay with their server after a failure; odd-numbered ones switch.
     #[must_use]
     pub fn new(stage: Arc<Stage>, mut random: Random, number: u8) -> Self {
         let servers = stage.cluster.servers.max(1);
@@ -147,7 +147,7 @@ impl Actor {
         Self { stage, random, client, process, roams: number % 2 == 1 }
     }
 
-    /// Writes an operation down that began at `called`; pauses after a failure.
+    /// Records an operation that was invoked at `called`, then pauses briefly, or backs off if it failed.
     pub async fn note(&mut self, (call, called): (Call, u64), answer: Answer) {
         let returned = if matches!(answer, Answer::Unknown(_)) { u64::MAX } else { self.stage.now() };
         let node = if let Host::Server(number) = self.client.host { number } else { 0 };
@@ -164,7 +164,7 @@ impl Actor {
         }
     }
 
-    /// Pauses, and goes elsewhere if it may.
+    /// Waits after a failure, then switches servers if this worker does so.
     pub async fn fail(&mut self) {
         tokio::time::sleep(Duration::from_millis(10 + self.random.below(60))).await;
         if self.roams {
@@ -172,7 +172,7 @@ impl Actor {
         }
     }
 
-    /// Goes to any server.
+    /// Switches to a random server, which may be the current one.
     pub fn roam(&mut self) {
         let servers = u64::from(self.stage.cluster.servers);
         let number = u8::try_from(1 + self.random.below(servers)).unwrap_or(1);

@@ -1,5 +1,5 @@
-//! Names: services come and go, and resolvers ask any server's DNS for them at once. What is asked after an acknowledgement
-//! must show it, unless the answer says that it is stale.
+//! The DNS workload: creates and deletes Services and immediately resolves their names on random servers. A query sent
+//! after an acknowledgement must reflect the write, unless the answer is marked stale.
 
 use super::{Actor, Stage};
 use crate::client::{Failed, service};
@@ -15,58 +15,58 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UdpSocket;
 
-/// Their namespace.
+/// The namespace of this workload's Services.
 pub const SPACE: &str = "jepsen-names";
-/// Names of one client at once.
+/// A client that owns more Services than this deletes one next.
 const KEPT: usize = 6;
 const PATIENCE: Duration = Duration::from_millis(1_500);
 
-/// A name's life. Names are used once.
+/// The lifetime of a Service's DNS name. Names are never reused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// The service.
+    /// Name of the Service.
     pub name: String,
-    /// Its address.
+    /// Its ClusterIP.
     pub address: IpAddr,
     /// When its creation was acknowledged.
     pub created: u64,
-    /// When its removal was first asked for; [`u64::MAX`]: never.
+    /// When its deletion was requested, or [`u64::MAX`] if it was not.
     pub removing: u64,
-    /// When its removal was acknowledged; [`u64::MAX`]: never.
+    /// When its deletion was acknowledged, or [`u64::MAX`] if it was not.
     pub removed: u64,
 }
 
-/// One question.
+/// One DNS query and its answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lookup {
-    /// The service.
+    /// Name of the Service.
     pub name: String,
-    /// The server, from 1.
+    /// The server that was queried, numbered from 1.
     pub node: u8,
-    /// When it was asked.
+    /// When the query was sent.
     pub asked: u64,
-    /// When it was answered.
+    /// When the answer arrived or the query failed.
     pub answered: u64,
-    /// What was said.
+    /// The answer.
     pub said: Said,
-    /// The answer says that it may be stale (RFC 8914).
+    /// Whether the answer was marked stale (RFC 8914).
     pub stale: bool,
 }
 
-/// An answer.
+/// The result of a DNS query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Said {
-    /// Addresses.
+    /// The addresses in the answer.
     Addresses(Vec<IpAddr>),
-    /// There is no such name.
+    /// The name does not exist (NXDOMAIN) or has no address.
     Nothing,
-    /// The server can't tell.
+    /// The server returned an error, such as SERVFAIL.
     Failure,
-    /// None came.
+    /// No valid answer arrived in time.
     Silence,
 }
 
-/// One client: creates, asks, removes, asks.
+/// Runs one client until the run stops. It resolves each name after creating it and after deleting it.
 pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     let mut actor = Actor::new(stage.clone(), random, number);
     let mut mine: Vec<Record> = Vec::new();
@@ -82,7 +82,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
                     ask_somebody(&mut actor, &record.name).await;
                     lock(&stage.records).push(record);
                 }
-                // Whether it is there is not known any more: nothing is asked of it again.
+                // The Service may or may not exist now, so stop querying it.
                 Err(Failed::Unknown(_)) => lock(&stage.records).push(record),
                 Err(Failed::Refused(_)) => {
                     record.removing = u64::MAX;
@@ -114,7 +114,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     lock(&stage.records).extend(mine);
 }
 
-/// Asks a server for every name that is still there.
+/// Resolves the name of every Service that still exists on `server`.
 pub async fn ask_all(actor: &mut Actor, server: Host) {
     let there = lock(&actor.stage.records).clone();
     for record in there.iter().filter(|record| record.removing == u64::MAX) {
@@ -136,7 +136,7 @@ async fn ask_one(actor: &mut Actor, server: Host, name: &str) {
     lock(&actor.stage.lookups).push(Lookup { name: name.to_owned(), node: number, asked, answered, said, stale });
 }
 
-/// Asks a server for a service's address, by UDP.
+/// Queries a server over UDP for a Service's A record. Returns the answer and whether it is marked stale.
 pub async fn ask(host: Host, name: &str, id: u16) -> Option<(Said, bool)> {
     let name = Name::from_str(&format!("{name}.{SPACE}.svc.cluster.local.")).ok()?;
     let mut query = Message::new(id, MessageType::Query, OpCode::Query);

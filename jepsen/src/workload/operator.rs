@@ -1,8 +1,8 @@
-//! An operator at work: the nodes are drained in turn and their pods replaced, while everybody connects to them; in between
-//! another node dies and comes back.
+//! The operator workload: drains the nodes in turn and replaces their pods while clients keep connecting. Between
+//! replacements it runs the node failure workload.
 //!
-//! INVARIANT: a pod's process ends only after `drain` said that nobody connects to it any more. Whoever is refused afterwards
-//! shows that this was not so.
+//! Invariant: a pod is stopped only after `fairlead drain` reports that it gets no new connections. A refused
+//! connection therefore proves that the drain returned too early.
 
 use super::{Actor, Stage, dataplane, lease};
 use crate::cluster::lock;
@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a drained pod's connections may go on: longer than any fault keeps a node from hearing of it.
+/// Grace period for a drained pod's connections. It is longer than any fault can delay the update to a node.
 const GRACE: &str = "10s";
-/// Between two attempts at a command.
+/// Delay between attempts of a command.
 const AGAIN: Duration = Duration::from_millis(300);
 
-/// Goes on until the faults are over, and then until either was done once more.
+/// Alternates pod replacements and node failures until one more of each has run after the fault phase.
 pub async fn work(stage: Arc<Stage>, random: Random) {
     let mut actor = Actor::new(stage.clone(), random, 1);
     let (mut agent, mut generation, mut in_peace) = (1, 1, 0);
@@ -38,7 +38,7 @@ pub async fn work(stage: Arc<Stage>, random: Random) {
     }
 }
 
-/// Drains a node, ends its pod, and starts the one of the next generation.
+/// Drains a node, stops its pod, and starts the pod of the next generation.
 async fn replace(stage: &Arc<Stage>, (agent, generation): (u8, u8)) {
     let node = format!("a{agent}");
     insist(stage, &["drain", "node", &node, "--grace", GRACE, "--timeout", "5s"]).await;
@@ -51,7 +51,7 @@ async fn replace(stage: &Arc<Stage>, (agent, generation): (u8, u8)) {
     let begun = dataplane::begin_pod(stage, (agent, generation));
     let written = begun.and_then(|()| Ok(std::fs::write(&path, pod_manifest("web", (agent, generation)))?));
     if let Err(error) = written {
-        return process::say(&format!("{name} can't be started: {error:#}"));
+        return process::say(&format!("failed to start pod {name}: {error:#}"));
     }
     insist(stage, &["apply", "-f", &path.to_string_lossy()]).await;
     insist(stage, &["wait", &format!("pod/{name}"), "--for=condition=Ready", "--timeout=5s"]).await;
@@ -60,7 +60,7 @@ async fn replace(stage: &Arc<Stage>, (agent, generation): (u8, u8)) {
     }
 }
 
-/// Gives a command until it is done, or the run is over.
+/// Retries a CLI command until it succeeds or the run stops.
 async fn insist(stage: &Arc<Stage>, words: &[&str]) {
     while !stage.is_stopped() {
         *lock(&stage.occupied) = words.join(" ");

@@ -1,4 +1,4 @@
-//! Registers: blind writes, writes that hold only at the revision that was read, and linearizable reads, on any server.
+//! The register workload: unconditional writes, compare-and-set writes and linearizable reads, on any server.
 
 use super::{Actor, Stage};
 use crate::client::{service, value_of};
@@ -7,31 +7,32 @@ use crate::random::Random;
 use fairlead_proto::v1::{Object, ObjectResponse};
 use std::sync::Arc;
 
-/// Their namespace.
+/// The namespace of the registers.
 pub const SPACE: &str = "jepsen-registers";
-/// How many there are.
+/// Number of registers.
 pub const KEYS: u64 = 120;
 
-/// Name of a register.
+/// Returns the name of register `number`.
 #[must_use]
 pub fn name(number: u64) -> String {
     format!("r{number}")
 }
 
-/// The answer to a read.
+/// Converts a read response to an [`Answer`].
 #[must_use]
 pub fn read_answer(object: Option<&Object>, revision: u64) -> Answer {
     let value = object.and_then(|object| Some((value_of(object)?, object.metadata().revision)));
     Answer::Value { value, revision }
 }
 
-/// The answer to a write: the revision that it got. Not that of the object in it, which for a retry is what it is now.
+/// Converts a write response to an [`Answer`]. Uses the response's revision, because after a retry the returned object
+/// may be newer than the write.
 #[must_use]
 pub fn write_answer(answer: &ObjectResponse) -> Answer {
     Answer::Done { revision: answer.revision }
 }
 
-/// One client.
+/// Runs one client until the run stops.
 pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     let mut actor = Actor::new(stage, random, number);
     while !actor.stage.is_stopped() {
@@ -44,7 +45,7 @@ pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     }
 }
 
-/// Reads one register and writes it down; what it held.
+/// Reads a register and records the operation. Returns its value and the revision that wrote it.
 pub async fn read(actor: &mut Actor, key: &str) -> Option<(u64, u64)> {
     let called = actor.stage.now();
     let answer = match actor.client.get((SPACE, key)).await {

@@ -1,4 +1,4 @@
-//! A set: members are created and removed, and all are listed at one revision.
+//! The set workload: adds and removes members, each of which is a Service, and lists them all at one revision.
 
 use super::registers::write_answer;
 use super::{Actor, Stage};
@@ -8,12 +8,12 @@ use crate::random::Random;
 use fairlead_proto::v1::Kind;
 use std::sync::Arc;
 
-/// Its namespace.
+/// The namespace of the set's members.
 pub const SPACE: &str = "jepsen-set";
-/// Members of one client that are not removed yet.
+/// A client that owns more members than this removes one instead of adding another.
 const KEPT: usize = 60;
 
-/// One client.
+/// Runs one client until the run stops.
 pub async fn client(stage: Arc<Stage>, random: Random, number: u8) {
     let mut actor = Actor::new(stage, random, number);
     let mut mine = Vec::new();
@@ -54,7 +54,7 @@ async fn remove(actor: &mut Actor, value: u64) {
     actor.note((Call::Remove(value), called), answer).await;
 }
 
-/// Lists the set.
+/// Reads the whole set and records the operation.
 pub async fn read(actor: &mut Actor) {
     let called = actor.stage.now();
     let answer = match actor.client.list((Kind::Service, SPACE)).await {

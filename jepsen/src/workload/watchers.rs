@@ -1,5 +1,5 @@
-//! Watchers of every service: one stays with each server, others go from server to server and resume where they were, or
-//! begin anew.
+//! The watch workload, which watches all Services. One watcher stays with each server. The others move between servers
+//! and either resume at their last revision or start over.
 
 use super::Stage;
 use crate::client::{PATIENCE, VALUE};
@@ -12,50 +12,50 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 
-/// Without a message for so long a watcher goes elsewhere: bookmarks come every ten seconds.
+/// A watcher reconnects after this long without a message. Bookmarks arrive every ten seconds.
 const SILENT: Duration = Duration::from_secs(13);
 
-/// What one stream brought.
+/// One watch stream and the messages that it delivered.
 #[derive(Clone, Debug, Default)]
 pub struct Session {
-    /// The watcher.
+    /// The watcher's number.
     pub watcher: u8,
-    /// The server, from 1.
+    /// The server, numbered from 1.
     pub node: u8,
-    /// Asked for events after this revision; `None`: for the state first.
+    /// The revision after which events were requested, or `None` to start with the initial state.
     pub from: Option<u64>,
-    /// When it was asked for.
+    /// When the watch was requested.
     pub opened: u64,
-    /// What came, in its order.
+    /// The messages, in arrival order.
     pub events: Vec<Event>,
-    /// It was told that its revision is compacted.
+    /// Whether the server reported that the revision was compacted.
     pub compacted: bool,
 }
 
-/// One message.
+/// One message of a watch stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Added, modified, deleted or bookmark.
     pub kind: EventType,
-    /// Namespace and name; empty for bookmarks.
+    /// `namespace/name` of the Service; empty for bookmarks.
     pub key: String,
     /// Revision of the change.
     pub revision: u64,
-    /// It is of the state that came first, or the bookmark that ends it.
+    /// Whether this is part of the initial state, including the bookmark that ends it.
     pub initial: bool,
-    /// The value that the object has.
+    /// The object's value annotation.
     pub value: String,
-    /// Addresses and node ports that the service holds.
+    /// The Service's ClusterIPs and NodePorts, the latter formatted as `port N`.
     pub held: Vec<String>,
-    /// Its uid.
+    /// The object's UID.
     pub uid: String,
 }
 
-/// One watcher.
+/// Runs one watcher until the run stops.
 pub async fn watcher(stage: Arc<Stage>, mut random: Random, number: u8) {
     let servers = stage.cluster.servers.max(1);
     let stays = number < servers;
-    // One begins anew every time: the state that it gets first is judged, too.
+    // One watcher always starts over, so that initial states are checked too.
     let forgets = number == servers;
     let mut host = Host::Server(1 + number % servers);
     let mut after = None;
@@ -64,7 +64,7 @@ pub async fn watcher(stage: Arc<Stage>, mut random: Random, number: u8) {
         if let Host::Server(node) = host {
             session.node = node;
         }
-        // Some leave in the middle, and resume.
+        // Watchers that are not pinned to a server disconnect in mid-stream.
         let longest = if forgets { 800 } else { 6_500 };
         let leave = (!stays).then(|| Duration::from_millis(300 + random.below(longest)));
         follow(&stage, (host, &mut session), leave).await;
@@ -77,14 +77,15 @@ pub async fn watcher(stage: Arc<Stage>, mut random: Random, number: u8) {
     }
 }
 
-/// The revision after which a session can be resumed; `None` before its state was complete.
+/// Returns the revision at which a session can be resumed, or `None` if it has none, as when its initial state is
+/// incomplete.
 fn resume_point(session: &Session) -> Option<u64> {
     let whole = session.from.is_some() || session.events.iter().any(|event| event.initial && event.key.is_empty());
     let last = session.events.iter().rev().find(|event| !event.initial || event.key.is_empty());
     last.filter(|_| whole).map(|event| event.revision)
 }
 
-/// Takes what comes until the stream ends, is silent for too long, or the watcher leaves.
+/// Records messages until the stream ends, stays idle too long, or `leave_after` elapses.
 async fn follow(stage: &Stage, (host, session): (Host, &mut Session), leave: Option<Duration>) {
     let Ok(Ok(channel)) = tokio::time::timeout(PATIENCE, stage.cluster.dial(host)).await else { return };
     let mut client = ObjectsClient::new(channel).max_decoding_message_size(64 << 20);

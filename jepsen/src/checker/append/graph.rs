@@ -1,40 +1,41 @@
-//! A directed graph and its cycles: Tarjan's strongly connected components without recursion, and a short cycle of
-//! each. It knows nothing of histories, but that its first nodes are operations, and the others only join them.
+//! A directed graph with cycle detection. An iterative version of Tarjan's algorithm finds the strongly connected
+//! components, and a short cycle is extracted from each. The first nodes represent operations; the others are auxiliary
+//! nodes that only connect them.
 //!
-//! Invariant: nodes are those of [`Graph::new`] and [`Graph::add_node`]; indexing by them can't fail.
+//! Invariant: node IDs come from [`Graph::new`] and [`Graph::add_node`], so indexing by them cannot fail.
 
 use std::collections::{BTreeMap, VecDeque};
 
-/// Edges by node.
+/// A directed graph stored as adjacency lists.
 pub(super) struct Graph {
     operations: usize,
     edges: Vec<Vec<u32>>,
 }
 
-/// Not visited yet.
+/// Marks a node that has no index or component yet.
 const NEW: u32 = u32::MAX;
 
 impl Graph {
-    /// How many nodes may be looked at to find a short cycle of a component; one search is always made.
+    /// Maximum number of node visits when searching a component for a short cycle. At least one search always runs.
     const EFFORT: usize = 100_000;
 
-    /// A graph of so many operations and no edge.
+    /// Creates a graph with one node per operation and no edges.
     pub(super) fn new(operations: usize) -> Self {
         Self { operations, edges: vec![Vec::new(); operations] }
     }
 
-    /// Adds a node that is no operation.
+    /// Adds an auxiliary node and returns its ID.
     pub(super) fn add_node(&mut self) -> usize {
         self.edges.push(Vec::new());
         self.edges.len() - 1
     }
 
-    /// `from` stands before `to`.
+    /// Records that `from` must precede `to`.
     pub(super) fn add_edge(&mut self, from: usize, to: usize) {
         self.edges[from].push(to as u32);
     }
 
-    /// The operations on one short cycle of each strongly connected component that has any, in the cycle's order.
+    /// Returns one short cycle per cyclic component, as a list of operations in cycle order.
     pub(super) fn cycles(&self) -> Vec<Vec<usize>> {
         let components = self.components();
         let mut members: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
@@ -52,7 +53,8 @@ impl Graph {
         operations.take(tries).filter_map(|node| self.cycle_through(components, node)).min_by_key(Vec::len)
     }
 
-    /// The cycle through a node with the fewest operations: a search in breadth in which the other nodes cost nothing.
+    /// Finds the cycle through `start` with the fewest operations, by a breadth-first search in which auxiliary nodes
+    /// cost nothing.
     fn cycle_through(&self, components: &[u32], start: u32) -> Option<Vec<usize>> {
         let mut reached_from: BTreeMap<u32, u32> = BTreeMap::new();
         let mut queue = VecDeque::from([(start, start)]);
@@ -91,7 +93,7 @@ impl Graph {
         cycle
     }
 
-    /// The component of each node.
+    /// Returns the strongly connected component of each node.
     fn components(&self) -> Vec<u32> {
         let count = self.edges.len();
         let (mut index, mut low) = (vec![NEW; count], vec![NEW; count]);

@@ -1,46 +1,46 @@
-//! Wrong histories to prove the checkers with: one answer of a good history is changed such that it breaks what was
-//! promised, whatever the cluster did that the history doesn't tell.
+//! Generates invalid histories for testing the checkers. One operation of a valid history is changed so that it
+//! violates a guarantee, whatever happened to the operations with unknown outcomes.
 //!
-//! Invariant: a mutation is made only where the history itself proves it wrong. Each function says by what.
+//! Invariant: a mutation is applied only where the history alone proves it invalid. Each function documents its proof.
 
 use std::collections::BTreeMap;
 
 use crate::history::{Answer, Call, Key, Operation, Value};
 use crate::random::Random;
 
-/// A way in which a cluster can be wrong.
+/// A kind of consistency violation to insert into a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Mutation {
-    /// A read shows an older state, revision and all, than a write had left that had returned.
+    /// A read returns a value and a revision that are older than a previously acknowledged write.
     StaleRead,
-    /// A read shows an older state than another read had shown that had returned.
+    /// A read returns an older state than an earlier read did.
     ReadWentBack,
-    /// A read lacks a write that had succeeded, though its revision says that it reflects it.
+    /// A read lacks an acknowledged write, although the read's revision covers it.
     LostWrite,
     /// A write took effect a second time.
     DoubleApply,
     /// A read shows two appends in the wrong order.
     SwappedOrder,
-    /// A read shows a value that nobody wrote.
+    /// A read returns a value that was never written.
     Phantom,
     /// A read of several lists lacks a change of one list and shows a later change of another.
     TornSnapshot,
-    /// A read shows a write that was refused.
+    /// A read returns the value of a rejected write.
     ReadOfRefused,
     /// Two changes have the same revision.
     RevisionReused,
-    /// A Cas succeeded on a revision that was overwritten before.
+    /// A CAS succeeds on a revision that had already been overwritten.
     CasOnOldRevision,
-    /// A read shows a write that was called only after the read had returned.
+    /// A read returns the value of a write that was invoked after the read returned.
     ReadBeforeWrite,
-    /// A member was added and is missing, though nobody removed it.
+    /// A set read lacks a member that was added and not removed.
     LostAdd,
-    /// A member was removed and is shown.
+    /// A set read contains a member that was removed.
     Resurrected,
 }
 
 impl Mutation {
-    /// All of them.
+    /// All mutations.
     pub const ALL: [Self; 13] = [
         Self::StaleRead,
         Self::ReadWentBack,
@@ -58,8 +58,8 @@ impl Mutation {
     ];
 }
 
-/// The history with one answer changed, at a place that the seed chooses. `None`: there is no place where this mutation
-/// would prove anything. It looks at all pairs of operations, so give it short histories.
+/// Returns a copy of `history` with one operation mutated, selected by `seed`. Returns `None` if the mutation would not
+/// be provably invalid anywhere. It examines all pairs of operations, so use short histories.
 #[must_use]
 pub fn mutate(history: &[Operation], mutation: Mutation, seed: u64) -> Option<Vec<Operation>> {
     let facts = Facts::new(history);
@@ -88,7 +88,7 @@ fn change(facts: &Facts, mutation: Mutation, op: &Operation, other: &Operation) 
         Mutation::LostWrite => lost_write(facts, op, other),
         Mutation::DoubleApply => double_apply(facts, op, other),
         Mutation::SwappedOrder => swapped_order(facts, op, other),
-        // The greatest value that was asked for, plus one.
+        // A value greater than any that an operation tried to write.
         Mutation::Phantom => show(op, None, facts.last_value + 1, op.revision()?),
         Mutation::TornSnapshot => torn_snapshot(facts, op, other),
         Mutation::ReadOfRefused => {
@@ -116,13 +116,13 @@ fn change(facts: &Facts, mutation: Mutation, op: &Operation, other: &Operation) 
     }
 }
 
-/// What is known of a history before it is changed.
+/// Lookup tables built from the history before it is mutated.
 struct Facts {
     /// By register: revision and value of the writes that are known to have taken effect.
     registers: BTreeMap<Key, BTreeMap<u64, Value>>,
     /// Revisions of the appends that succeeded.
     appends: BTreeMap<Value, u64>,
-    /// When a remove was first called that may have taken effect.
+    /// Invocation time of each member's first remove that may have taken effect.
     removes: BTreeMap<Value, u64>,
     last_value: Value,
 }
@@ -152,14 +152,14 @@ impl Facts {
         Self { registers, appends, removes, last_value }
     }
 
-    /// A register's value before a revision.
+    /// Returns the value and revision of a register's last write before `revision`.
     fn before(&self, key: &Key, revision: u64) -> Option<(Value, u64)> {
         let (of, value) = self.registers.get(key)?.range(..revision).next_back()?;
         Some((*value, *of))
     }
 }
 
-/// The value that a write leaves.
+/// Returns the value that a call writes.
 fn written(call: &Call) -> Option<Value> {
     match call {
         Call::Write(_, value) | Call::Cas { to: value, .. } | Call::Append(_, value) | Call::Add(value) => Some(*value),
@@ -167,7 +167,7 @@ fn written(call: &Call) -> Option<Value> {
     }
 }
 
-/// The revision of a write that succeeded.
+/// Returns the revision of an acknowledged write.
 fn acked(op: &Operation) -> Option<u64> {
     if op.is_write() { op.revision() } else { None }
 }
@@ -183,7 +183,8 @@ fn with(op: &Operation, answer: Answer) -> Operation {
     Operation { answer, ..op.clone() }
 }
 
-/// The read, but it also shows a value, as of a revision. `by` wrote the value: the read must be of the same object.
+/// Returns a copy of the read `op` that also shows `value`, written at `write_revision`. If `writer` is given, the read
+/// must cover the object that it wrote to.
 fn show(op: &Operation, by: Option<&Call>, value: Value, of: u64) -> Option<Operation> {
     let at_least = op.revision()?.max(of);
     match (&op.call, &op.answer, by) {
@@ -210,7 +211,7 @@ fn show(op: &Operation, by: Option<&Call>, value: Value, of: u64) -> Option<Oper
     }
 }
 
-/// The answer is older than a write that had returned when it was called.
+/// Makes a read older than a write that returned before the read was invoked.
 fn stale_read(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
     let (Call::Read(key), of) = (&op.call, acked(write)?) else { return None };
     if register(&write.call) != Some(key) || write.returned >= op.called {
@@ -219,7 +220,7 @@ fn stale_read(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operat
     Some(with(op, Answer::Value { value: facts.before(key, of), revision: of - 1 }))
 }
 
-/// The answer is older than the value of a read that had returned when it was called.
+/// Makes a read older than the value of another read that returned before it was invoked.
 fn read_went_back(facts: &Facts, op: &Operation, read: &Operation) -> Option<Operation> {
     let (Call::Read(key), Call::Read(other)) = (&op.call, &read.call) else { return None };
     let Answer::Value { value: Some((_, of)), .. } = read.answer else { return None };
@@ -229,7 +230,7 @@ fn read_went_back(facts: &Facts, op: &Operation, read: &Operation) -> Option<Ope
     Some(with(op, Answer::Value { value: facts.before(key, of), revision: of - 1 }))
 }
 
-/// The write had returned when the read was called, and its revision isn't newer than the read's.
+/// Hides a write from a read. The write returned before the read was invoked, and the read's revision covers it.
 fn lost_write(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
     let (of, lost) = (acked(write)?, written(&write.call)?);
     if write.returned >= op.called {
@@ -255,7 +256,7 @@ fn without(op: &Operation, key: &Key, value: Value) -> Option<Operation> {
     Some(with(op, Answer::Lists { lists, revision: *revision }))
 }
 
-/// A list shows an append twice; or a register shows a write again, with another revision than it had been answered.
+/// Makes a list show an append twice, or a register show a write again at a later revision than was acknowledged.
 fn double_apply(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
     let (of, value) = (acked(write)?, written(&write.call)?);
     match (&op.answer, &write.call) {
@@ -273,7 +274,7 @@ fn double_apply(facts: &Facts, op: &Operation, write: &Operation) -> Option<Oper
     }
 }
 
-/// Both appends succeeded, so their revisions tell the order.
+/// Swaps two adjacent values in a list. Both appends were acknowledged, so their revisions prove the order.
 fn swapped_order(facts: &Facts, op: &Operation, append: &Operation) -> Option<Operation> {
     let (Answer::Lists { lists, revision }, Call::Append(key, value), Some(_)) =
         (&op.answer, &append.call, acked(append))
@@ -288,7 +289,7 @@ fn swapped_order(facts: &Facts, op: &Operation, append: &Operation) -> Option<Op
     Some(with(op, Answer::Lists { lists, revision: *revision }))
 }
 
-/// Another list of the same answer shows an append of a later revision.
+/// Drops the last append of one list, while another list in the same read shows an append with a later revision.
 fn torn_snapshot(facts: &Facts, op: &Operation, append: &Operation) -> Option<Operation> {
     let (Answer::Lists { lists, .. }, Call::Append(key, value), Some(of)) = (&op.answer, &append.call, acked(append))
     else {
@@ -307,7 +308,7 @@ fn revision_reused(op: &Operation, other: &Operation) -> Option<Operation> {
     (own != revision).then(|| with(op, Answer::Done { revision }))
 }
 
-/// What the Cas found was overwritten by a write that is known to have taken effect before the Cas did.
+/// Bases a successful CAS on a value that is known to have been overwritten before the CAS took effect.
 fn cas_on_old_revision(facts: &Facts, op: &Operation, write: &Operation) -> Option<Operation> {
     let Call::Cas { key, revision, to, .. } = &op.call else { return None };
     if register(&write.call) != Some(key) || acked(write)? != *revision {
@@ -317,7 +318,8 @@ fn cas_on_old_revision(facts: &Facts, op: &Operation, write: &Operation) -> Opti
     Some(Operation { call: Call::Cas { key: key.clone(), from, revision, to: *to }, ..op.clone() })
 }
 
-/// The add had returned when the read was called, and no remove was called until it returned.
+/// Hides a member from a read. Its add returned before the read was invoked, and no remove was invoked before the read
+/// returned.
 fn lost_add(facts: &Facts, op: &Operation, add: &Operation) -> Option<Operation> {
     let (Answer::Set { members, revision }, Call::Add(value), Some(_)) = (&op.answer, &add.call, acked(add)) else {
         return None;

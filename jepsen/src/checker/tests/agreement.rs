@@ -1,5 +1,5 @@
-//! The search of `wgl` says what other searches say that know none of its rules: stateright's on tiny histories, and
-//! one with a memory and no other rule on small ones.
+//! Compares the WGL checker with searches that use none of its pruning rules: stateright's on tiny histories, and a
+//! memoized brute-force search on small ones.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -54,7 +54,7 @@ fn stateright_passes(history: &[Operation]) -> bool {
     events.sort_by_key(|(time, is_return, place, _)| (*time, *is_return, *place));
     for (_, _, place, ret) in events {
         match ret {
-            // A thread of its own for each operation: real time orders them just as well.
+            // Use one thread ID per operation: real time alone gives the same ordering.
             None => drop(tester.on_invoke(place, history[place].call.clone()).unwrap()),
             Some(ret) => drop(tester.on_return(place, ret).unwrap()),
         }
@@ -62,8 +62,8 @@ fn stateright_passes(history: &[Operation]) -> bool {
     tester.is_consistent()
 }
 
-/// At most 8 operations at random times with random answers: mostly nonsense, which a generator of good ones never
-/// makes.
+/// Generates at most 8 operations with random times and responses. Most such histories are invalid in ways that the
+/// generator of valid histories never produces.
 fn nonsense(random: &mut Random) -> Vec<Operation> {
     let count = 2 + random.index(7);
     let mut values = vec![99];
@@ -94,7 +94,7 @@ fn nonsense(random: &mut Random) -> Vec<Operation> {
         let returned = if matches!(answer, Answer::Unknown(_)) { u64::MAX } else { returned };
         history.push(Operation { process: place as u32, node: 1, called, returned, call, answer });
     }
-    // Only a read may be the first to know of a later value: let reads choose among all.
+    // So far reads only return values of earlier operations. Let half of them choose among all values.
     for op in &mut history {
         if let Answer::Value { value: Some((value, _)), .. } = &mut op.answer
             && random.per_mille(500)
@@ -151,11 +151,11 @@ fn agree(count: u64) {
 }
 
 #[test]
-fn stateright_agrees() {
+fn wgl_agrees_with_stateright() {
     agree(scaled(4_000, 1_000_000));
 }
 
-/// The search without any of its rules: each operation that may be next is tried, with a memory.
+/// Searches without pruning: tries every operation that may come next, memoizing visited states.
 fn brute_passes(history: &[Operation]) -> bool {
     let judged = |op: &&Operation| match &op.answer {
         Answer::Refused(why) => why == "conflict",
@@ -191,7 +191,7 @@ fn brute_passes(history: &[Operation]) -> bool {
     false
 }
 
-/// Up to 16 operations, many at once, many conflicts, a few answers and times changed.
+/// Generates up to 16 highly concurrent operations with many conflicts, then alters a few responses and times.
 fn tangled(seed: u64) -> Vec<Operation> {
     let mut random = Random::new(seed);
     let shape = Shape {
@@ -244,6 +244,6 @@ fn agree_with_brute_force(count: u64) {
 }
 
 #[test]
-fn brute_force_agrees() {
+fn wgl_agrees_with_brute_force() {
     agree_with_brute_force(scaled(4_000, 1_000_000));
 }

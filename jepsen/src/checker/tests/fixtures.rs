@@ -1,4 +1,4 @@
-//! Histories by hand: failures that other systems had, and each kind of anomaly once.
+//! Fixed example histories: failures known from other systems, and one example of each kind of anomaly.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +23,8 @@ fn cas(process: u32, time: (u64, u64), (from, at): (u64, u64), (to, answer): (u6
 }
 
 #[test]
-fn stale_read_after_a_pause_of_the_leader() {
-    // The old leader wakes up, believes in its lease, and answers from its own state.
+fn detects_stale_read_after_leader_pause() {
+    // The old leader resumes, still trusts its lease, and serves a read from its local state.
     let history = [
         write(0, (0, 10), 1, 1),
         write(1, (20, 30), 2, 2),
@@ -34,13 +34,13 @@ fn stale_read_after_a_pause_of_the_leader() {
     assert_eq!(kinds(&witness::registers(&history)), ["stale-read"]);
     let Verdict::Broken(anomalies) = wgl::registers(&history) else { panic!() };
     assert_eq!(anomalies.len(), 1);
-    let what = "x: 0 of 4 operations can be ordered; #2 read 1 doesn't fit: it needs what #0 write 1 began, \
-                and was called after #1 write 2 had returned";
+    let what = "x: 0 of 4 operations can be ordered; #2 read 1 cannot be ordered: it depends on #0 write 1 but was \
+         invoked after #1 write 2 returned";
     assert_eq!((anomalies[0].what.as_str(), anomalies[0].operations.as_slice()), (what, [2, 1, 0].as_slice()));
 }
 
 #[test]
-fn update_lost_by_two_cas() {
+fn detects_lost_update_by_concurrent_cas() {
     let done = |revision| Answer::Done { revision };
     let history = [
         write(0, (0, 10), 1, 1),
@@ -58,8 +58,8 @@ fn update_lost_by_two_cas() {
 }
 
 #[test]
-fn read_that_goes_back_on_another_server() {
-    // The write isn't answered yet, so each read alone may or may not show it.
+fn detects_non_monotonic_reads_across_servers() {
+    // The write is still in flight, so each read on its own may or may not see it.
     let history = [write(0, (0, 100), 1, 1), read(1, (10, 20), Some((1, 1)), 1), read(2, (30, 40), None, 0)];
     assert_eq!(kinds(&witness::registers(&history)), ["revision-went-back"]);
     assert_eq!(kinds(&wgl::registers(&history)), ["not-linearizable"]);
@@ -70,7 +70,7 @@ fn read_that_goes_back_on_another_server() {
 }
 
 #[test]
-fn unknown_write_explains_a_conflict() {
+fn unknown_write_explains_cas_conflict() {
     let refused = || Answer::Refused("conflict".to_owned());
     let unknown = op(1, (20, 0), Call::Write("x".to_owned(), 2), Answer::Unknown("timeout".to_owned()));
     let conflict = cas(2, (30, 40), (1, 1), (3, refused()));
@@ -78,14 +78,14 @@ fn unknown_write_explains_a_conflict() {
     assert_eq!(wgl::registers(&history), Verdict::Valid);
     let history = [write(0, (0, 10), 1, 1), conflict.clone()];
     assert_eq!(kinds(&wgl::registers(&history)), ["not-linearizable"]);
-    // It took effect for the conflict, so the first value can't come back.
+    // The conflict proves that the unknown write took effect, so the first value cannot be read again.
     let unknown = op(1, (20, 0), Call::Write("x".to_owned(), 2), Answer::Unknown("timeout".to_owned()));
     let history = [write(0, (0, 10), 1, 1), unknown, conflict, read(0, (50, 60), Some((1, 1)), 1)];
     assert_eq!(kinds(&wgl::registers(&history)), ["not-linearizable"]);
 }
 
 #[test]
-fn nothing_is_no_pass() {
+fn uncheckable_history_is_inconclusive() {
     assert!(matches!(check(&[]).as_slice(), [("history", Verdict::Unknown(_))]));
     for checker in [witness::registers, wgl::registers, append::lists, set::set, snapshots::snapshots] {
         assert!(matches!(checker(&[]), Verdict::Unknown(_)));
@@ -97,10 +97,10 @@ fn nothing_is_no_pass() {
 }
 
 #[test]
-fn search_gives_up() {
+fn search_is_inconclusive_when_budget_runs_out() {
     let history = [write(0, (0, 10), 1, 1), read(1, (20, 30), Some((1, 1)), 1)];
     let Verdict::Unknown(why) = wgl::registers_within(&history, 1) else { panic!() };
-    assert!(why.starts_with("x: given up after 1 steps"), "{why}");
+    assert!(why.starts_with("x: gave up after 1 steps"), "{why}");
     assert_eq!(wgl::registers_within(&history, 10), Verdict::Valid);
 }
 
@@ -109,8 +109,8 @@ fn lists_of(lists: &[(&str, &[u64])]) -> BTreeMap<String, Vec<u64>> {
 }
 
 #[test]
-fn appends_seen_in_two_orders_by_two_readers() {
-    // Each list alone is fine. One reader sees a's append and not b's, the other one b's and not a's.
+fn detects_cycle_when_readers_disagree_on_append_order() {
+    // Each list is valid on its own. One reader sees only the append to `a`, the other only the append to `b`.
     let append = |process, key: &str, value, revision| {
         op(process, (0, 100), Call::Append(key.to_owned(), value), Answer::Done { revision })
     };
@@ -129,7 +129,7 @@ fn appends_seen_in_two_orders_by_two_readers() {
 }
 
 #[test]
-fn lists_by_kind() {
+fn classifies_list_anomalies() {
     let append = |value, time, answer| op(0, time, Call::Append("a".to_owned(), value), answer);
     let done = |revision| Answer::Done { revision };
     let show = |time, values: &[u64]| {
@@ -159,7 +159,7 @@ fn lists_by_kind() {
 }
 
 #[test]
-fn set_by_kind() {
+fn classifies_set_anomalies() {
     let done = |revision| Answer::Done { revision };
     let unknown = || Answer::Unknown("timeout".to_owned());
     let show =
@@ -186,13 +186,14 @@ fn set_by_kind() {
     assert_eq!(verdict(&[((40, 50), &[1, 9])]), ["phantom-value"]);
     assert_eq!(verdict(&[((40, 50), &[1, 3])]), ["refused-write-visible"]);
     assert_eq!(verdict(&[((40, 50), &[1, 2])]), ["resurrected"]);
-    // Unknown writes, but reads tell: it was gone and is back, it was there and nobody removed it.
+    // The outcomes of these writes are unknown, but the reads prove that 5 was removed and came back, and that 4
+    // vanished without a remove.
     assert_eq!(verdict(&[((40, 50), &[1]), ((60, 70), &[1, 5])]), ["resurrected"]);
     assert_eq!(verdict(&[((40, 50), &[1, 4]), ((60, 70), &[1])]), ["lost-add"]);
 }
 
 #[test]
-fn witness_by_kind() {
+fn classifies_revision_order_anomalies() {
     let refused = op(2, (0, 5), Call::Write("x".to_owned(), 7), Answer::Refused("no leader".to_owned()));
     let writes = [write(0, (0, 10), 1, 1), write(0, (20, 30), 2, 2), refused];
     let verdict = |more: &[Operation]| {

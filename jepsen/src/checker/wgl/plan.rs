@@ -1,76 +1,78 @@
-//! One register's operations made ready for the search: values as states, what has to take effect, and which writes
-//! stand together. It decides nothing; it leaves out only what can't matter.
+//! Preprocesses one register's operations for the search: maps values to states, determines which operations must have
+//! taken effect, and groups them into [`Block`]s. It drops only operations that cannot affect the verdict.
 //!
-//! Invariant: an id is a place in `ops`, a state is [`ABSENT`], [`NEVER`] or the id of the value's writer plus one, and
-//! all other tables are made from these; so indexing by them can't fail.
+//! Invariant: an ID is an index into `ops`. A state is [`ABSENT`], [`NEVER`], or the ID of the value's writer plus one.
+//! All other tables are derived from these, so indexing by them cannot fail.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::history::{Answer, Call, Operation, Value};
 
-/// What a register holds.
+/// The state of a register, identifying its current value.
 pub(super) type State = u32;
-/// Nothing was written yet.
+/// The register has not been written yet.
 pub(super) const ABSENT: State = 0;
 /// A value that no operation can have written.
 pub(super) const NEVER: State = u32::MAX;
 
-/// What an operation asks of the register's state, as it was answered.
+/// The constraint that an operation and its response put on the register's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Any state will do; it leaves its own.
+    /// Accepts any state and replaces it.
     Write,
-    /// It found this state and left its own.
+    /// A CAS that requires this state and replaces it.
     Cas(State),
-    /// It found this state.
+    /// A read that requires this state.
     Read(State),
-    /// It found another state than this one.
+    /// A rejected CAS, which requires any state except this one.
     Conflict(State),
 }
 
-/// An operation of the register.
+/// An operation on the register.
 #[derive(Debug)]
 pub(super) struct Op {
-    /// Its place in the history.
+    /// Index of the operation in the history.
     pub place: usize,
     pub called: u64,
-    /// `u64::MAX` if its answer is unknown.
+    /// `u64::MAX` if the outcome is unknown.
     pub returned: u64,
     pub kind: Kind,
-    /// It took effect, or was answered. Others may be placed, or not.
+    /// Whether the operation must be placed, because it got a response or is known to have taken effect. Other
+    /// operations are optional.
     pub must: bool,
-    /// Of a write that must be placed: its block.
+    /// The block of a required write or CAS; otherwise `u32::MAX`.
     pub block: u32,
-    /// A conflict names its value; or, if it need not be placed, a Cas does.
+    /// Whether a conflict expects this operation's value or, if the operation is optional, a CAS does.
     pub named: bool,
 }
 
 impl Op {
-    /// It may be placed or not, and nobody names its value: it is of use to conflicts only.
+    /// Returns whether this is a *spare*: an optional write or CAS whose value is unreferenced. It can only serve to
+    /// explain a conflict.
     pub(super) fn is_spare(&self) -> bool {
         !self.must && !self.named
     }
 }
 
-/// A write, the reads of its value, the Cas on that value, the reads of theirs and so on. Values are unique, hence a
-/// state that is left never comes back, hence nothing can be placed between these but conflicts.
+/// A write, the reads of its value, the CAS on that value, the reads of the CAS's value, and so on. Values are unique,
+/// so a state never recurs, and only conflicts can be placed between the operations of a block.
 #[derive(Debug)]
 pub(super) struct Block {
-    /// A write of it that is placed before the others.
+    /// The write that starts the block.
     pub first: u32,
-    /// What is placed after this time is placed after some operation of the block.
+    /// The earliest return in the block. An operation invoked after this time must follow some operation of the block.
     pub min_returned: u64,
     pub max_called: u64,
     pub max_returned: u64,
-    /// A conflict names one of its values.
+    /// Whether a conflict expects one of the block's values.
     pub named: bool,
 }
 
-/// A call, or the return of an operation that has one.
+/// The invocation or the return of an operation.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Event {
     pub time: u64,
-    /// Calls come first: what happens in the same nanosecond is concurrent.
+    /// Invocations sort before returns, because events in the same nanosecond are concurrent.
     pub is_return: bool,
     pub id: u32,
 }
@@ -79,24 +81,24 @@ pub(super) struct Event {
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub ops: Vec<Op>,
-    /// Of operations that must be placed, by time.
+    /// The events of the required operations, sorted by time.
     pub events: Vec<Event>,
-    /// By state: how many reads found it.
+    /// Per state: the number of reads that observed it.
     pub reads: Vec<u32>,
-    /// By state: how many Cas that must be placed found it. Two can't have.
+    /// Per state: the number of required CAS operations that replaced it. More than one is not linearizable.
     pub cas: Vec<u32>,
     pub blocks: Vec<Block>,
-    /// Blocks by `min_returned`.
+    /// Block IDs, sorted by `min_returned`.
     pub by_returned: Vec<u32>,
-    /// Blocks that a conflict names by `max_called`.
+    /// IDs of the blocks that a conflict references, sorted by `max_called`.
     pub named: Vec<u32>,
-    /// Conflicts by call.
+    /// IDs of the conflicts, sorted by invocation time.
     pub conflicts: Vec<u32>,
-    /// Writes that may be placed, by call, whose value nobody names: one is as good as another.
+    /// Spare writes, sorted by invocation time. They are interchangeable.
     pub spare: Vec<u32>,
-    /// Cas that may be placed, whose value nobody names, by what they find.
+    /// Spare CAS operations, sorted by the state that they require.
     pub spare_cas: Vec<(State, u32)>,
-    /// Others that may be placed.
+    /// Optional operations whose value is referenced.
     pub spare_named: Vec<u32>,
 }
 
@@ -128,7 +130,7 @@ impl Raw {
             (Call::Read(_), Answer::Value { value, .. }) => (Ask::Read(value.map(|(value, _)| value)), true),
             _ => return None,
         };
-        // Only what never returned has no return.
+        // Reserve `u64::MAX` for operations that never returned.
         let returned = if matches!(op.answer, Answer::Unknown(_)) { u64::MAX } else { op.returned.min(u64::MAX - 1) };
         Some(Self { place, called: op.called, returned, ask, must })
     }
@@ -142,11 +144,11 @@ impl Raw {
 }
 
 impl Plan {
-    /// Makes the plan of the operations of one register, which are at `places` of the history.
+    /// Builds the plan for one register, whose operations are at `indices` in the history.
     ///
     /// # Errors
     ///
-    /// Two operations write the same value: then values don't tell writes apart, and nothing can be judged.
+    /// Fails if two operations write the same value, because the search identifies writes by value.
     pub(super) fn new(history: &[Operation], places: &[usize]) -> Result<Self, String> {
         let each = places.iter().filter_map(|place| Some((*place, history.get(*place)?)));
         let mut raws: Vec<Raw> = each.filter_map(|(place, op)| Raw::new(place, op)).collect();
@@ -219,12 +221,13 @@ impl Plan {
 
     fn make_blocks(&mut self) {
         for at in 0..self.ops.len() {
-            // Up the chain of Cas to a write whose block is known, or that is no Cas; then down again.
+            // Follow the CAS chain back to an operation that has a block or is a plain write, then assign its block to
+            // the chain.
             let mut chain = Vec::new();
             let mut next = at;
             while self.ops[next].must && self.ops[next].block == u32::MAX {
                 match self.ops[next].kind {
-                    // A chain longer than all operations is a ring, which can never be placed.
+                    // A chain longer than the number of operations is a cycle, which can never be placed.
                     Kind::Cas(of) if of != NEVER && of != ABSENT && chain.len() <= self.ops.len() => {
                         chain.push(next);
                         next = of as usize - 1;
@@ -268,7 +271,7 @@ impl Plan {
         self.named.sort_unstable_by_key(|id| self.blocks[*id as usize].max_called);
     }
 
-    /// The block that a write, or a read of its value, belongs to.
+    /// Returns the block of a write, or of the write whose value a read observed.
     pub(super) fn block_of(&self, op: &Op) -> u32 {
         match op.kind {
             Kind::Read(of) if of != NEVER && of != ABSENT => self.ops[of as usize - 1].block,
@@ -276,7 +279,7 @@ impl Plan {
         }
     }
 
-    /// An operation that found what nobody can have written: no order will do.
+    /// Returns an operation that observed a value that no write can have produced, which rules out every order.
     pub(super) fn impossible(&self) -> Option<&Op> {
         self.ops.iter().find(|op| op.must && matches!(op.kind, Kind::Read(NEVER) | Kind::Cas(NEVER | ABSENT)))
     }
@@ -296,8 +299,8 @@ impl Plan {
     }
 }
 
-/// A write of unknown outcome took effect if its value was found: by a read, by a Cas that succeeded, or by one of
-/// unknown outcome that took effect for this very reason.
+/// Marks a write with an unknown outcome as required if its value was observed: by a read, by a successful CAS, or
+/// transitively by a CAS that this function marks as required.
 fn require(raws: &mut [Raw], writers: &BTreeMap<Value, usize>) {
     let mut found: Vec<Value> = Vec::new();
     for raw in raws.iter() {
@@ -321,13 +324,12 @@ fn require(raws: &mut [Raw], writers: &BTreeMap<Value, usize>) {
     }
 }
 
-/// Leaves out the writes of unknown outcome whose value nobody found, which is sound:
+/// Drops the optional writes that cannot explain a conflict.
 ///
-/// Say that such a write `u` is part of a good order. Values are unique, so the state it leaves is its own; no read and
-/// no successful Cas found that state; so only conflicts may stand between it and the next write. If none does, the
-/// order is as good without `u`: it never took effect. If one does, `u` may be what made it true, so `u` stays if any
-/// conflict returned after `u` was called. A Cas of unknown outcome on `u`'s own value is no use to anybody either, by
-/// the same argument, unless a conflict keeps it.
+/// This is sound. Suppose that an optional write `u` is part of a valid order. Values are unique, so only `u` produces
+/// its state, and no read or successful CAS observed that state. Hence only conflicts can lie between `u` and the next
+/// write. If none does, the order is also valid without `u`. If one does, `u` may be its cause, so `u` is kept if any
+/// conflict returned after `u` was invoked. The same argument applies to an optional CAS on `u`'s value.
 fn prune(raws: &mut Vec<Raw>) {
     let conflicts = raws.iter().filter(|raw| matches!(raw.ask, Ask::Conflict(_)));
     let last = conflicts.map(|raw| raw.returned).max();

@@ -1,43 +1,43 @@
-//! What is told of a register that has no order: how far the search got, and what doesn't fit there and why. It is for
-//! people; the verdict is the search's.
+//! Explains why a register is not linearizable: how far the search got, which operation could not be placed, and why.
+//! The explanation is only for people; the search determines the verdict.
 //!
-//! Numbers of operations are places in the history.
+//! Operations are identified by their index in the history.
 
 use crate::history::{Answer, Call, Operation};
 
-/// Why the operation doesn't fit.
+/// The reason why an operation cannot be placed.
 #[derive(Default)]
 pub(super) enum Why {
-    /// It found a value that nobody can have written.
+    /// It observed a value that no write can have produced.
     NeverWritten,
-    /// It returned, and whatever may be placed next has no use for the state it needs.
+    /// It has returned, but no operation that may come next produces the state that it needs.
     #[default]
     NoChoice,
-    /// These found the last state, and aren't placed; the state can't be left before.
+    /// These unplaced operations observed the current state, so the state cannot change before they are placed.
     Held(Vec<usize>),
-    /// It needs the value of a write, or what a Cas made of it, and was called after another one had returned that
-    /// can't be placed before it either.
+    /// It needs the value of `write`, or of a CAS based on it, but was invoked after `other` returned, and `other`
+    /// cannot be placed before it.
     Late { write: usize, other: usize },
 }
 
-/// Where the search got furthest.
+/// The furthest point that a failed search reached.
 #[derive(Default)]
 pub(super) struct Stuck {
     pub placed: usize,
     pub total: usize,
     pub misfit: usize,
     pub why: Why,
-    /// Called and not placed.
+    /// Operations that were invoked but not placed.
     pub pending: Vec<usize>,
-    /// The last that were placed.
+    /// The most recently placed operations.
     pub last: Vec<usize>,
 }
 
 impl Stuck {
-    /// How many of the last are told.
+    /// Maximum length of `last_placed`.
     pub(super) const LAST: usize = 8;
 
-    /// The operations that show it, the one that doesn't fit first.
+    /// Returns the operations involved, starting with the one that could not be placed.
     pub(super) fn operations(&self) -> Vec<usize> {
         let mut operations = vec![self.misfit];
         let because = match &self.why {
@@ -53,25 +53,25 @@ impl Stuck {
         operations
     }
 
-    /// One sentence.
+    /// Describes the failure in one sentence.
     pub(super) fn tell(&self, history: &[Operation], key: &str) -> String {
         let show = |place: usize| history.get(place).map_or_else(String::new, |op| brief(place, op));
         let misfit = show(self.misfit);
         if let Why::NeverWritten = self.why {
-            return format!("{key}: {misfit} found a value that no write can have left");
+            return format!("{key}: {misfit} found a value that no write can have produced");
         }
         let last = self.last.last().map_or_else(String::new, |last| format!(", up to {}", show(*last)));
         let mut what = format!("{key}: {} of {} operations can be ordered{last}; ", self.placed, self.total);
         what += &match &self.why {
             Why::Held(by) => {
                 let by: Vec<String> = by.iter().map(|place| show(*place)).collect();
-                format!("then {misfit} doesn't fit, as {} still needs the value there", by.join(" and "))
+                format!("then {misfit} cannot be ordered, because {} still needs the current value", by.join(" and "))
             }
             Why::Late { write, other } => {
                 let (write, other) = (show(*write), show(*other));
-                format!("{misfit} doesn't fit: it needs what {write} began, and was called after {other} had returned")
+                format!("{misfit} cannot be ordered: it depends on {write} but was invoked after {other} returned")
             }
-            Why::NoChoice | Why::NeverWritten => format!("then {misfit} doesn't fit"),
+            Why::NoChoice | Why::NeverWritten => format!("then {misfit} cannot be ordered"),
         };
         what
     }

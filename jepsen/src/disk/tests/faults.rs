@@ -1,4 +1,4 @@
-//! Each command of a disk does what its table says.
+//! Tests that each disk command has its documented effect.
 
 use super::*;
 use nix::errno::Errno;
@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 #[test]
-fn what_was_not_synced_is_gone_and_what_was_is_there() {
+fn power_loss_keeps_only_synced_data() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"synced");
     file.write_all_at(b", not synced", 6).unwrap();
@@ -25,7 +25,7 @@ fn what_was_not_synced_is_gone_and_what_was_is_there() {
 }
 
 #[test]
-fn closing_a_file_makes_nothing_durable() {
+fn close_does_not_sync() {
     let mounted = Mounted::new();
     drop(mounted.durable("a", b"1"));
     fs::write(mounted.on("a"), b"2").unwrap();
@@ -34,7 +34,7 @@ fn closing_a_file_makes_nothing_durable() {
 }
 
 #[test]
-fn the_harness_makes_everything_durable_at_once() {
+fn sync_command_persists_everything() {
     let mounted = Mounted::new();
     mounted.durable("a", b"1");
     mounted.durable("b", b"1");
@@ -47,7 +47,7 @@ fn the_harness_makes_everything_durable_at_once() {
 }
 
 #[test]
-fn a_file_opened_for_synchronous_writes_needs_no_sync() {
+fn o_sync_and_o_dsync_writes_are_durable() {
     let mounted = Mounted::new();
     mounted.durable("a", b"");
     for (flag, byte) in [(nix::fcntl::OFlag::O_DSYNC, b"d"), (nix::fcntl::OFlag::O_SYNC, b"s")] {
@@ -64,7 +64,7 @@ fn a_file_opened_for_synchronous_writes_needs_no_sync() {
 }
 
 #[test]
-fn truncations_and_holes_are_taken_back() {
+fn power_loss_undoes_truncations_and_holes() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"0123456789");
     file.set_len(3).unwrap();
@@ -76,14 +76,14 @@ fn truncations_and_holes_are_taken_back() {
     assert_eq!(fs::read(mounted.on("a")).unwrap(), b"01\0\0\x0056789");
     mounted.tell("lose");
     assert_eq!(fs::read(mounted.on("a")).unwrap(), b"0123456789");
-    // As the shell's `>` does.
+    // Truncate on open, like the shell's `>`.
     fs::write(mounted.on("a"), b"").unwrap();
     mounted.tell("lose");
     assert_eq!(fs::read(mounted.on("a")).unwrap(), b"0123456789");
 }
 
 #[test]
-fn preallocation_leaves_the_length_unless_it_is_to_grow() {
+fn fallocate_grows_file_only_without_keep_size() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"0123");
     fallocate(&file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, 4 << 20).unwrap();
@@ -98,7 +98,7 @@ fn preallocation_leaves_the_length_unless_it_is_to_grow() {
 }
 
 #[test]
-fn a_slow_sync_takes_its_time_and_holds_up_nobody_else() {
+fn delayed_sync_does_not_block_other_requests() {
     let mounted = Mounted::new();
     let (slow, other) = (mounted.durable("slow", b""), mounted.durable("other", b""));
     slow.write_all_at(b"1", 0).unwrap();
@@ -108,7 +108,7 @@ fn a_slow_sync_takes_its_time_and_holds_up_nobody_else() {
         let syncing = scope.spawn(|| slow.sync_data().map(|()| begun.elapsed()));
         other.write_all_at(b"2", 0).unwrap();
         assert_eq!(fs::read(mounted.on("other")).unwrap(), b"2");
-        assert!(begun.elapsed() < Duration::from_millis(300), "others wait: {:?}", begun.elapsed());
+        assert!(begun.elapsed() < Duration::from_millis(300), "other requests were blocked for {:?}", begun.elapsed());
         let took = syncing.join().unwrap().unwrap();
         assert!(took >= Duration::from_millis(400), "{took:?}");
     });
@@ -117,7 +117,7 @@ fn a_slow_sync_takes_its_time_and_holds_up_nobody_else() {
 }
 
 #[test]
-fn a_slow_sync_ends_early_when_disks_are_healed_and_keeps_nothing_when_power_is_lost() {
+fn delayed_sync_succeeds_on_heal_and_fails_on_power_loss() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"");
     for (word, synced) in [("heal", true), ("lose", false)] {
@@ -142,7 +142,7 @@ fn a_slow_sync_ends_early_when_disks_are_healed_and_keeps_nothing_when_power_is_
 }
 
 #[test]
-fn a_failed_sync_drops_what_it_should_have_kept_and_the_next_one_succeeds() {
+fn failed_sync_drops_data_and_next_sync_succeeds() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"1");
     file.write_all_at(b"2", 1).unwrap();
@@ -153,7 +153,7 @@ fn a_failed_sync_drops_what_it_should_have_kept_and_the_next_one_succeeds() {
     file.sync_data().unwrap();
     assert_eq!(fs::read(mounted.on("a")).unwrap(), b"1");
     assert_eq!(mounted.stat("lost"), 1);
-    // A program that believed it wrote goes on where it was.
+    // A program that assumes the data was written continues at its old offset.
     file.write_all_at(b"3", 2).unwrap();
     file.sync_data().unwrap();
     mounted.tell("lose");
@@ -161,7 +161,7 @@ fn a_failed_sync_drops_what_it_should_have_kept_and_the_next_one_succeeds() {
 }
 
 #[test]
-fn writes_fail_until_the_disk_is_healed() {
+fn writes_fail_until_healed() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"1");
     mounted.tell("fail-write on");
@@ -174,7 +174,7 @@ fn writes_fail_until_the_disk_is_healed() {
 }
 
 #[test]
-fn a_full_disk_has_room_for_nothing_new() {
+fn full_disk_rejects_operations_that_need_space() {
     let mounted = Mounted::new();
     let file = mounted.durable("a", b"1");
     let free = || nix::sys::statvfs::statvfs(&mounted.on("")).unwrap().blocks_available();
@@ -195,7 +195,7 @@ fn a_full_disk_has_room_for_nothing_new() {
 }
 
 #[test]
-fn what_was_removed_leaves_room_at_once() {
+fn removing_file_frees_space_without_sync() {
     let outer = tempfile::tempdir_in(MEMORY).unwrap();
     let _small = Small::new(outer.path());
     let dir = tempfile::tempdir_in(outer.path()).unwrap();
@@ -212,7 +212,7 @@ fn what_was_removed_leaves_room_at_once() {
         drop(ballast);
         fs::remove_file(mounted.on("ballast")).unwrap();
         assert!(available() >= before - (64 << 10), "{} of {before}", available());
-        // The kernel tells a little late that nobody has the file open any more: until then it holds its blocks.
+        // The kernel reports the last close asynchronously, and the file holds its blocks until then.
         let begun = Instant::now();
         while let Err(error) = fs::write(mounted.on("other"), vec![2; 2 << 20]) {
             assert!(begun.elapsed() < Duration::from_secs(10), "{error}");
@@ -221,7 +221,7 @@ fn what_was_removed_leaves_room_at_once() {
     }
 }
 
-/// 4 MiB in memory.
+/// A 4 MiB tmpfs that is unmounted on drop.
 struct Small(PathBuf);
 
 impl Small {
@@ -239,7 +239,7 @@ impl Drop for Small {
 }
 
 #[test]
-fn what_is_no_command_is_an_error_and_changes_nothing() {
+fn rejects_invalid_commands() {
     let mounted = Mounted::new();
     let line = "x".repeat(1_000);
     for words in

@@ -1,11 +1,11 @@
-//! Laws, by random programs; a failure says its seed.
+//! Property tests with random operations. Failures print their seed.
 
 use super::*;
 use crate::random::Random;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 
-/// A write or a truncation as it is done to a real file and to bytes.
+/// A write or truncation that can be applied both to a real file and to an in-memory model.
 #[derive(Clone, Debug)]
 enum Change {
     Write(usize, Vec<u8>),
@@ -28,7 +28,7 @@ impl Change {
         }
     }
 
-    /// Its first `part` bytes, or all of it.
+    /// Applies the change to the model. Of a write, only the first `part` bytes are applied.
     fn to_bytes(&self, content: &mut Vec<u8>, part: usize) {
         match self {
             Self::Write(at, bytes) => {
@@ -45,7 +45,7 @@ impl Change {
 }
 
 #[test]
-fn every_file_is_as_at_its_last_sync_after_power_is_lost() {
+fn power_loss_restores_files_to_last_sync() {
     let mounted = Mounted::new();
     for seed in 0..20 {
         let mut random = Random::new(seed);
@@ -72,17 +72,17 @@ fn every_file_is_as_at_its_last_sync_after_power_is_lost() {
             }
         }
         for (name, live, _) in &files {
-            assert!(fs::read(mounted.on(name)).unwrap() == *live, "{name} before");
+            assert!(fs::read(mounted.on(name)).unwrap() == *live, "{name} before power loss");
         }
         mounted.tell("lose");
         for (name, _, durable) in &files {
-            assert!(fs::read(mounted.on(name)).unwrap() == *durable, "{name} after");
+            assert!(fs::read(mounted.on(name)).unwrap() == *durable, "{name} after power loss");
         }
     }
 }
 
 #[test]
-fn a_torn_file_is_its_synced_content_and_a_prefix_of_the_later_writes() {
+fn torn_file_keeps_synced_content_and_prefix_of_writes() {
     let mounted = Mounted::new();
     let (mut cut, mut none, mut all) = (0, 0, 0);
     for seed in 0..120 {
@@ -108,10 +108,10 @@ fn a_torn_file_is_its_synced_content_and_a_prefix_of_the_later_writes() {
             None => panic!("seed {seed}: no prefix of {changes:?}"),
         }
     }
-    assert!(cut > 20 && none > 5 && all > 5, "{cut} cut, {none} none, {all} all");
+    assert!(cut > 20 && none > 5 && all > 5, "too little variety: {cut} kept a partial write, {none} kept nothing, {all} kept everything");
 }
 
-/// How many whole changes, and bytes of the next one, make one content of the other.
+/// Returns how many complete changes, and how many bytes of the next one, turn `durable` into `actual`.
 fn prefix(durable: &[u8], changes: &[Change], found: &[u8]) -> Option<(usize, usize)> {
     let mut before = durable.to_vec();
     for (whole, change) in changes.iter().enumerate() {
@@ -135,7 +135,7 @@ fn inodes(dir: &Path) -> BTreeMap<String, u64> {
 }
 
 #[test]
-fn every_folder_has_the_names_of_its_last_sync_after_power_is_lost() {
+fn power_loss_restores_directories_to_last_sync() {
     let mounted = Mounted::new();
     for seed in 0..20 {
         let mut random = Random::new(seed);
@@ -147,7 +147,7 @@ fn every_folder_has_the_names_of_its_last_sync_after_power_is_lost() {
             let place = random.index(dirs.len());
             let dir = &dirs[place];
             let [one, two] = [random.below(5), random.below(5)].map(|name| dir.join(name.to_string()));
-            // Many of these fail: that must change nothing either.
+            // Many of these operations fail, and a failed one must have no effect.
             let _ = match random.below(6) {
                 0 | 1 => OpenOptions::new().write(true).create_new(true).open(one).map(drop),
                 2 => fs::remove_file(one),
@@ -168,7 +168,7 @@ fn every_folder_has_the_names_of_its_last_sync_after_power_is_lost() {
 }
 
 #[test]
-fn no_file_is_lost_or_doubled_by_moves_between_folders() {
+fn cross_directory_renames_never_lose_or_duplicate_files() {
     let mounted = Mounted::new();
     for (seed, word) in
         (0..30).map(|seed| (seed, if seed % 2 == 0 { "lose".to_owned() } else { format!("tear {seed}") }))

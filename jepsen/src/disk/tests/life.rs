@@ -1,4 +1,4 @@
-//! Disks come and go, and programs that use them are killed.
+//! Lifecycle tests: mounting, unmounting, and killing the processes that serve or use a disk.
 
 use super::*;
 use crate::random::Random;
@@ -10,14 +10,15 @@ use std::time::{Duration, Instant};
 
 const RECORD: usize = 100;
 
-/// A record of a log: its number, again and again.
+/// Returns a log record, which consists of its number repeated.
 fn record(number: u64) -> Vec<u8> {
     number.to_le_bytes().into_iter().cycle().take(RECORD).collect()
 }
 
-/// A program of other tests: it appends records and says which are synced. By itself it does nothing.
+/// Entry point of a subprocess that appends records and prints each acknowledgement. Does nothing when run as an
+/// ordinary test.
 #[test]
-fn appends_until_it_is_killed() {
+fn subprocess_appends_until_killed() {
     let Some(paths) = paths() else { return };
     let (mut file, synced) =
         (OpenOptions::new().append(true).open(&paths[0]).unwrap(), paths[1] == Path::new("synced"));
@@ -35,7 +36,7 @@ fn appends_until_it_is_killed() {
 fn next_acknowledged(from: &mut BufReader<ChildStdout>) -> u64 {
     loop {
         let mut line = String::new();
-        assert!(from.read_line(&mut line).unwrap() > 0, "the program ended");
+        assert!(from.read_line(&mut line).unwrap() > 0, "the subprocess exited");
         if let Some(number) = line.trim().strip_prefix("acknowledged ") {
             return number.parse().unwrap();
         }
@@ -47,9 +48,9 @@ fn kill(mut program: Child) {
     program.wait().unwrap();
 }
 
-/// Runs the program for some records, kills it, and has power lost; the last record that it acknowledged.
+/// Lets the writer append some records, kills it, and simulates power loss. Returns the last acknowledged record.
 fn run_and_lose(mounted: &Mounted, (how, word): (&str, &str), records: u64) -> u64 {
-    let mut program = own("life::appends_until_it_is_killed", &[&mounted.on("log"), Path::new(how)]);
+    let mut program = own("life::subprocess_appends_until_killed", &[&mounted.on("log"), Path::new(how)]);
     let mut program = program.stdout(Stdio::piped()).spawn().unwrap();
     let mut from = BufReader::new(program.stdout.take().unwrap());
     let mut last = next_acknowledged(&mut from);
@@ -57,7 +58,7 @@ fn run_and_lose(mounted: &Mounted, (how, word): (&str, &str), records: u64) -> u
         last = next_acknowledged(&mut from);
     }
     kill(program);
-    // What it said before it was killed counts too.
+    // Acknowledgements that were printed before the kill count too.
     while let Some(Ok(line)) = (&mut from).lines().next() {
         if let Some(number) = line.trim().strip_prefix("acknowledged ").and_then(|number| number.parse().ok()) {
             last = number;
@@ -67,7 +68,8 @@ fn run_and_lose(mounted: &Mounted, (how, word): (&str, &str), records: u64) -> u
     last
 }
 
-/// Opens the log as a database does: whole records from the beginning, what follows is cut off.
+/// Recovers the log as a database would: keeps the leading complete records, truncates the rest, and returns their
+/// number.
 fn recover(path: &Path) -> u64 {
     let content = fs::read(path).unwrap();
     let whole = content.chunks(RECORD).zip(0..).take_while(|(found, number)| *found == record(*number)).count() as u64;
@@ -78,7 +80,7 @@ fn recover(path: &Path) -> u64 {
 }
 
 #[test]
-fn a_log_has_every_record_that_was_acknowledged_wherever_its_writer_was_killed() {
+fn synced_log_keeps_acknowledged_records_after_kill() {
     let mounted = Mounted::new();
     mounted.durable("log", b"");
     let mut random = Random::new(7);
@@ -86,12 +88,12 @@ fn a_log_has_every_record_that_was_acknowledged_wherever_its_writer_was_killed()
         let word = if round % 2 == 0 { "lose".to_owned() } else { format!("tear {round}") };
         let last = run_and_lose(&mounted, ("synced", &word), random.below(200));
         let whole = recover(&mounted.on("log"));
-        assert!(whole > last, "round {round}: {last} was acknowledged, {whole} are there");
+        assert!(whole > last, "round {round}: record {last} was acknowledged, but only {whole} records were recovered");
     }
 }
 
 #[test]
-fn a_log_that_is_not_synced_loses_what_was_acknowledged() {
+fn unsynced_log_loses_acknowledged_records() {
     let mounted = Mounted::new();
     mounted.durable("log", b"");
     let last = run_and_lose(&mounted, ("not", "lose"), 100);
@@ -102,13 +104,13 @@ fn a_log_that_is_not_synced_loses_what_was_acknowledged() {
 fn wait_until(what: &str, is: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(10);
     while !is() {
-        assert!(Instant::now() < deadline, "never: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(5));
     }
 }
 
 #[test]
-fn an_unmounted_disk_leaves_nothing_but_its_folder() {
+fn unmount_leaves_only_backing_directory() {
     let mounted = Mounted::new();
     let (at, socket) = (mounted.on(""), mounted.dir.path().join("socket"));
     mounted.durable("a", b"1");
@@ -126,7 +128,7 @@ fn an_unmounted_disk_leaves_nothing_but_its_folder() {
 }
 
 #[test]
-fn a_disk_is_unmounted_while_files_are_open_and_by_a_test_that_fails() {
+fn unmounts_on_panic_with_files_open() {
     let (send, receive) = std::sync::mpsc::channel();
     let failing = thread::spawn(move || {
         let mounted = Mounted::new();
@@ -140,7 +142,7 @@ fn a_disk_is_unmounted_while_files_are_open_and_by_a_test_that_fails() {
     assert!(held.metadata().is_err());
 }
 
-/// A program of other tests: a harness that is killed. By itself it does nothing.
+/// Entry point of a subprocess that mounts a disk and waits to be killed. Does nothing when run as an ordinary test.
 #[test]
 fn mounts_and_waits() {
     if let Some(paths) = paths() {
@@ -150,7 +152,7 @@ fn mounts_and_waits() {
     }
 }
 
-/// Takes a disk away that should be gone by itself, if a test fails.
+/// Unmounts a disk on drop, in case a failing test leaves it mounted.
 struct Gone<'a>(&'a Path);
 
 impl Drop for Gone<'_> {
@@ -160,20 +162,20 @@ impl Drop for Gone<'_> {
 }
 
 #[test]
-fn a_harness_that_is_killed_takes_its_disk_along() {
+fn killing_harness_unmounts_its_disk() {
     let dir = tempfile::tempdir_in(MEMORY).unwrap();
     let mut harness = own("life::mounts_and_waits", &[dir.path()]).stdout(Stdio::piped()).spawn().unwrap();
     let process = next_acknowledged(&mut BufReader::new(harness.stdout.take().unwrap()));
     let at = dir.path().join("at");
-    let _gone = Gone(&at);
+    let _guard = Gone(&at);
     assert!(is_mounted(&at));
     kill(harness);
-    wait_until("it is unmounted", || !is_mounted(&at));
-    wait_until("its process ends", || !Path::new(&format!("/proc/{process}/exe")).exists());
+    wait_until("the disk is unmounted", || !is_mounted(&at));
+    wait_until("the disk process exits", || !Path::new(&format!("/proc/{process}/exe")).exists());
 }
 
 #[test]
-fn a_disk_whose_process_is_killed_is_dead_and_can_be_taken_away() {
+fn dead_mount_of_killed_disk_process_is_removed_on_drop() {
     let mut mounted = Mounted::new();
     let at = mounted.dir.path().join("at");
     mounted.disk.child.kill().unwrap();
@@ -186,16 +188,16 @@ fn a_disk_whose_process_is_killed_is_dead_and_can_be_taken_away() {
 }
 
 #[test]
-fn only_disks_of_ours_are_taken_away() {
+fn is_mounted_ignores_other_file_systems() {
     let dir = tempfile::tempdir_in(MEMORY).unwrap();
     assert!(!is_mounted(dir.path()) && !is_mounted(Path::new(MEMORY)) && !is_mounted(Path::new("/proc")));
 }
 
 #[test]
-fn a_disk_that_can_not_be_mounted_says_so() {
+fn mount_failure_is_reported_promptly() {
     let dir = tempfile::tempdir_in(MEMORY).unwrap();
     let (at, socket) = (dir.path().join("at"), dir.path().join("socket"));
-    let mut command = own("serves_a_disk_when_told_to", &[&at, &at.join("below"), &socket]);
+    let mut command = own("subprocess_serves_disk", &[&at, &at.join("below"), &socket]);
     command.stderr(Stdio::null());
     let begun = Instant::now();
     assert!(Disk::mount_by(command, &at, &socket).is_err());

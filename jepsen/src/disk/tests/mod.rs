@@ -1,5 +1,5 @@
-//! Disks that are really mounted, in memory: these need root and /dev/fuse. A disk, and a program that is killed, is this
-//! test binary with one of its tests and some paths.
+//! Tests of mounted, memory-backed disks. They need root and `/dev/fuse`. Subprocesses, such as the disk process, are
+//! started by running this test binary with the name of an entry-point test and a list of paths.
 
 mod faults;
 mod laws;
@@ -14,17 +14,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
 
-/// In memory.
+/// A memory-backed directory.
 const MEMORY: &str = "/dev/shm";
+/// The environment variable that passes paths to a subprocess.
 const PATHS: &str = "FAIRLEAD_JEPSEN_TEST";
 
-/// A disk and its folder; the disk goes first.
+/// A disk and its temporary directory. The field order ensures that the disk is dropped first.
 pub(crate) struct Mounted {
     pub(crate) disk: Disk,
     pub(crate) dir: TempDir,
 }
 
-/// This program, as one of its tests, with some paths.
+/// Returns a command that runs one entry-point test of this binary with `paths`.
 fn own(test: &str, paths: &[&Path]) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", &format!("disk::tests::{test}"), "--nocapture", "--test-threads=1"]);
@@ -32,23 +33,23 @@ fn own(test: &str, paths: &[&Path]) -> Command {
     command
 }
 
-/// The paths, if this is such a program.
+/// Returns the paths passed by the parent, or `None` if this is not a subprocess.
 fn paths() -> Option<Vec<PathBuf>> {
     Some(serde_json::from_str(&std::env::var(PATHS).ok()?).unwrap())
 }
 
-/// A program of other tests: a disk's process. By itself it does nothing.
+/// Entry point of the disk process. Does nothing when run as an ordinary test.
 #[test]
-fn serves_a_disk_when_told_to() {
+fn subprocess_serves_disk() {
     if let Some(paths) = paths() {
         serve(&paths[0], &paths[1], &paths[2]).unwrap();
     }
 }
 
 fn mount(dir: &Path) -> Disk {
-    assert!(nix::unistd::geteuid().is_root(), "a mount needs root: sudo make test");
+    assert!(nix::unistd::geteuid().is_root(), "mounting needs root; run `sudo make test`");
     let (at, backing, socket) = (dir.join("at"), dir.join("backing"), dir.join("socket"));
-    Disk::mount_by(own("serves_a_disk_when_told_to", &[&at, &backing, &socket]), &at, &socket).unwrap()
+    Disk::mount_by(own("subprocess_serves_disk", &[&at, &backing, &socket]), &at, &socket).unwrap()
 }
 
 impl Mounted {
@@ -57,7 +58,7 @@ impl Mounted {
         Self { disk: mount(dir.path()), dir }
     }
 
-    /// Something on it.
+    /// Returns the path of `name` on the disk.
     pub(crate) fn on(&self, name: &str) -> PathBuf {
         self.dir.path().join("at").join(name)
     }
@@ -75,12 +76,12 @@ impl Mounted {
         File::open(self.on(name)).unwrap().sync_all().unwrap();
     }
 
-    /// Names in a folder, in order.
+    /// Returns the sorted names in a directory of the disk.
     fn names(&self, name: &str) -> Vec<String> {
         names(&self.on(name))
     }
 
-    /// A file with a content, both durable.
+    /// Creates a file and syncs both its content and its directory entry.
     fn durable(&self, name: &str, content: &[u8]) -> File {
         let file = new(&self.on(name));
         file.write_all_at(content, 0).unwrap();

@@ -1,4 +1,4 @@
-//! The disk does what a real file system does: the same random program on both has the same outcomes.
+//! Differential test: the same random operations give the same results on the disk and on a real file system.
 
 use super::*;
 use crate::random::Random;
@@ -7,7 +7,7 @@ use std::fs::Permissions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
-/// What a program has open.
+/// A sequence of random file operations under `root`, with its open files.
 struct Program {
     root: PathBuf,
     open: Vec<Option<File>>,
@@ -25,7 +25,7 @@ impl Program {
         self.root.join(dir).join(name)
     }
 
-    /// More often than not a folder's.
+    /// Returns a path that usually names a directory.
     fn dir(&mut self) -> PathBuf {
         let path = self.random.choose(&["d", "e", "d/d", "e/d"]).unwrap();
         if self.random.chance(70) { self.root.join(path) } else { self.path() }
@@ -36,7 +36,7 @@ impl Program {
         vec![u8::try_from(self.random.below(256)).unwrap(); length]
     }
 
-    /// Does one thing; what came of it.
+    /// Runs one random operation and describes its result.
     fn step(&mut self) -> String {
         let what = self.random.below(22);
         let outcome = if what < 11 { self.by_name(what) } else { self.by_handle(what) };
@@ -68,10 +68,10 @@ impl Program {
                 return Ok(format!("{found:?}"));
             }
             _ => {
-                let found = fs::metadata(&one)?;
-                // Not of folders: tmpfs counts their bytes.
-                let file = found.is_file().then(|| (found.len(), found.nlink()));
-                return Ok(format!("{file:?} {:o}", found.mode()));
+                let metadata = fs::metadata(&one)?;
+                // Skip directories, whose size is specific to tmpfs.
+                let file = metadata.is_file().then(|| (metadata.len(), metadata.nlink()));
+                return Ok(format!("{file:?} {:o}", metadata.mode()));
             }
         };
         done.map(|()| "done".to_owned())
@@ -105,20 +105,20 @@ impl Program {
             }
             20 => return Ok(format!("{:?}", runs(&fs::read(path)?))),
             _ => {
-                let found = file.metadata()?;
-                return Ok(format!("{} {}", found.len(), found.nlink()));
+                let metadata = file.metadata()?;
+                return Ok(format!("{} {}", metadata.len(), metadata.nlink()));
             }
         }
         Ok("done".to_owned())
     }
 }
 
-/// Bytes, in short.
+/// Returns a run-length encoding of `bytes`, for compact comparison.
 fn runs(bytes: &[u8]) -> Vec<(u8, usize)> {
     bytes.chunk_by(|one, two| one == two).map(|run| (run[0], run.len())).collect()
 }
 
-/// Everything below a folder.
+/// Describes all files and directories under `dir`, recursively.
 fn tree(dir: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for name in names(dir) {
@@ -134,7 +134,7 @@ fn tree(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-fn a_thousand_random_operations_come_out_as_on_a_real_folder() {
+fn random_operations_match_real_file_system() {
     let mut seen = std::collections::BTreeMap::new();
     for seed in 0..20 {
         let (mounted, real) = (Mounted::new(), tempfile::tempdir_in(MEMORY).unwrap());
@@ -145,14 +145,14 @@ fn a_thousand_random_operations_come_out_as_on_a_real_folder() {
             *seen.entry(theirs.chars().take(12).collect::<String>()).or_insert(0) += 1;
         }
         assert_eq!(tree(&mounted.on("")), tree(real.path()), "seed {seed}");
-        // Everything is durable when everything was synced: files through one of their names.
+        // After syncing every file and directory, power loss must change nothing.
         sync(&mounted.on(""));
         let before = tree(&mounted.on(""));
         mounted.tell("lose");
         assert_eq!(tree(&mounted.on("")), before, "seed {seed}");
     }
     let done = |what: u64| seen.get(&format!("{what}: done")).copied().unwrap_or(0);
-    assert!((0..8).all(|what| done(what) > 20), "too little was done: {seen:?}");
+    assert!((0..8).all(|what| done(what) > 20), "too few operations succeeded: {seen:?}");
 }
 
 fn sync(dir: &Path) {

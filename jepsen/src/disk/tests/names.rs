@@ -1,15 +1,15 @@
-//! When names are durable.
+//! Tests of when directory entries become durable.
 
 use super::*;
 
 #[test]
-fn a_new_file_is_there_when_its_folder_was_synced() {
+fn new_file_survives_only_after_directory_sync() {
     let mounted = Mounted::new();
     let (one, two) = (new(&mounted.on("one")), new(&mounted.on("two")));
     one.write_all_at(b"1", 0).unwrap();
     one.sync_all().unwrap();
     mounted.tell("lose");
-    assert_eq!(mounted.names(""), [""; 0], "its own sync doesn't keep its name");
+    assert_eq!(mounted.names(""), [""; 0], "syncing a file must not persist its name");
     drop((one, two));
     let (one, two) = (new(&mounted.on("one")), new(&mounted.on("two")));
     one.write_all_at(b"1", 0).unwrap();
@@ -19,11 +19,11 @@ fn a_new_file_is_there_when_its_folder_was_synced() {
     mounted.tell("lose");
     assert_eq!(mounted.names(""), ["one", "two"]);
     assert_eq!(fs::read(mounted.on("one")).unwrap(), b"1");
-    assert_eq!(fs::read(mounted.on("two")).unwrap(), b"", "its folder's sync doesn't keep its content");
+    assert_eq!(fs::read(mounted.on("two")).unwrap(), b"", "syncing a directory must not persist a file's content");
 }
 
 #[test]
-fn a_rename_is_undone_with_what_it_replaced_until_the_folder_is_synced() {
+fn unsynced_rename_is_undone_and_restores_target() {
     let mounted = Mounted::new();
     mounted.durable("current", b"old");
     let file = mounted.durable("new", b"new");
@@ -48,7 +48,7 @@ fn a_rename_is_undone_with_what_it_replaced_until_the_folder_is_synced() {
 }
 
 #[test]
-fn a_durable_rename_says_nothing_of_the_content() {
+fn synced_rename_does_not_persist_content() {
     let mounted = Mounted::new();
     mounted.durable("current", b"old");
     fs::write(mounted.on("new"), b"new").unwrap();
@@ -59,7 +59,7 @@ fn a_durable_rename_says_nothing_of_the_content() {
 }
 
 #[test]
-fn what_was_removed_comes_back_until_the_folder_is_synced() {
+fn unsynced_removal_is_undone() {
     let mounted = Mounted::new();
     let file = mounted.durable("file", b"content");
     fs::create_dir(mounted.on("folder")).unwrap();
@@ -68,7 +68,7 @@ fn what_was_removed_comes_back_until_the_folder_is_synced() {
         fs::remove_file(mounted.on("file")).unwrap();
         fs::remove_dir(mounted.on("folder")).unwrap();
         assert_eq!(mounted.names(""), [""; 0]);
-        // Who has it open still has it.
+        // An open file stays usable after its removal.
         file.write_all_at(b"C", 0).unwrap();
         assert_eq!(std::os::unix::fs::MetadataExt::nlink(&file.metadata().unwrap()), 0);
         if synced {
@@ -86,7 +86,7 @@ fn what_was_removed_comes_back_until_the_folder_is_synced() {
 }
 
 #[test]
-fn a_move_between_folders_is_durable_in_both_or_in_neither() {
+fn cross_directory_rename_is_atomic() {
     for synced in [None, Some("a"), Some("b")] {
         let mounted = Mounted::new();
         ["a", "b"].iter().for_each(|dir| fs::create_dir(mounted.on(dir)).unwrap());
@@ -101,7 +101,7 @@ fn a_move_between_folders_is_durable_in_both_or_in_neither() {
 }
 
 #[test]
-fn the_sync_of_a_folder_brings_what_it_rests_on() {
+fn directory_sync_persists_earlier_dependencies() {
     let mounted = Mounted::new();
     ["a", "b"].iter().for_each(|dir| fs::create_dir(mounted.on(dir)).unwrap());
     new(&mounted.on("a/moved"));
@@ -110,14 +110,14 @@ fn the_sync_of_a_folder_brings_what_it_rests_on() {
     fs::create_dir(mounted.on("unrelated")).unwrap();
     mounted.sync_dir("b");
     mounted.tell("lose");
-    assert_eq!(mounted.names(""), ["a", "b"], "the folders of a durable move were made before it");
+    assert_eq!(mounted.names(""), ["a", "b"], "a durable rename must persist the creation of both directories");
     assert_eq!(mounted.names("b"), ["moved"]);
-    assert_eq!(mounted.names("a"), [""; 0], "nothing rests on the other file");
+    assert_eq!(mounted.names("a"), [""; 0], "no durable change depends on the other file");
     assert_eq!(mounted.stat("lost_names"), 2);
 }
 
 #[test]
-fn a_file_that_got_another_name_before_it_lost_its_first_is_not_lost() {
+fn synced_unlink_persists_earlier_hard_link() {
     let mounted = Mounted::new();
     ["a", "b"].iter().for_each(|dir| fs::create_dir(mounted.on(dir)).unwrap());
     mounted.sync_dir("");
@@ -131,7 +131,7 @@ fn a_file_that_got_another_name_before_it_lost_its_first_is_not_lost() {
 }
 
 #[test]
-fn a_durable_move_to_a_name_brings_the_removal_of_what_had_it() {
+fn synced_rename_persists_earlier_removal_of_target() {
     let mounted = Mounted::new();
     ["a", "b"].iter().for_each(|dir| fs::create_dir(mounted.on(dir)).unwrap());
     mounted.sync_dir("");
@@ -146,7 +146,7 @@ fn a_durable_move_to_a_name_brings_the_removal_of_what_had_it() {
 }
 
 #[test]
-fn names_used_again_are_taken_back_to_the_first() {
+fn power_loss_restores_original_file_after_name_reuse() {
     let mounted = Mounted::new();
     mounted.durable("a", b"first");
     for content in ["second", "third"] {
@@ -165,7 +165,7 @@ fn names_used_again_are_taken_back_to_the_first() {
 }
 
 #[test]
-fn a_torn_disk_keeps_a_prefix_of_the_changes_of_folders() {
+fn tear_keeps_prefix_of_directory_changes() {
     let wanted = ["a", "b", "c", "d", "e", "f"];
     let mut lengths = std::collections::BTreeSet::new();
     for seed in 0..24 {

@@ -1,109 +1,114 @@
-//! What members agree on, and how an entry changes it: addresses, services, and the table of outcomes. Pure.
+//! The replicated state of the allocation model (addresses, Services and the deduplication table), and how an entry
+//! changes it. Pure.
 
 use super::Allocate;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a client wants of a service.
+/// A client's operation on a Service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Op {
-    /// Allocates an address; rejected if the service is there, or no address is free.
+    /// Creates the Service and allocates an address. Rejected if it exists or no address is free.
     Create(u8),
-    /// Gives the service a value, 0 at first: changes nothing if it has it. Rejected without the service.
+    /// Sets the Service's value, which starts at 0. A no-op if the value is the same; rejected if the Service does not
+    /// exist.
     Put(u8, u8),
-    /// Frees the address; rejected without the service.
+    /// Deletes the Service and frees its address. Rejected if it does not exist.
     Delete(u8),
 }
 
-/// Ways to get it wrong.
+/// Deliberate bugs that the model checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mistake {
-    /// A snapshot lacks the outcomes.
+    /// A snapshot omits the deduplication table.
     TableNotInSnapshot,
-    /// A snapshot lacks the floor.
+    /// A snapshot omits the eviction floor.
     FloorNotInSnapshot,
-    /// After a snapshot, the addresses that services hold are free.
+    /// After loading a snapshot, the addresses in use are marked free.
     AllocatorNotInSnapshot,
-    /// A request of a forgotten session is taken for a new one.
+    /// A request from an evicted session is treated as new.
     FloorNotChecked,
-    /// A request that a session has forgotten is taken for a new one.
+    /// A request whose outcome was evicted from its session is treated as new.
     ForgottenNotChecked,
-    /// Every request that began at the floor or before it counts as forgotten, also at the newest revision.
+    /// Every session that started at or before the floor counts as evicted, even one that started at the newest
+    /// revision.
     FreshCountsAsForgotten,
-    /// No request that began at the floor itself counts as forgotten.
+    /// A session that started exactly at the floor does not count as evicted.
     FloorNotIncluded,
-    /// A client does not say which revision it had seen.
+    /// A client does not send the revision at which its session started.
     SinceNotSent,
-    /// A member forgets sessions by its own clock.
+    /// A member evicts sessions based on its own clock.
     EvictedByClock,
-    /// The leader does not answer a request that it finds in the table.
+    /// The leader does not respond to a request that it finds in the deduplication table.
     RecallNotAnswered,
-    /// A client retries under a new sequence.
+    /// A client retries with a new sequence number.
     RetryAsNew,
-    /// A client takes an unknown outcome for a refusal and asks anew.
+    /// A client treats an unknown outcome as a rejection and sends a new request.
     UnknownAsRefused,
-    /// A client trusts a refusal although an earlier attempt of it may still arrive.
+    /// A client trusts a rejection although an earlier attempt may still arrive.
     RefusalTrusted,
-    /// The leader frees the address when it is asked to delete.
+    /// The leader frees the address when it receives a delete, before applying it.
     FreedAtRequest,
-    /// The leader chooses the address when it is asked to create.
+    /// The leader chooses the address when it receives a create, before applying it.
     AllocatedAtRequest,
-    /// A create that is rejected keeps its address.
+    /// A rejected create leaks its address.
     RejectedKeepsAddress,
 }
 
-/// A session's name: the client and how often it began anew.
+/// Identifies a session by the client's index and epoch.
 pub type Session = (u8, u8);
 
-/// A write as it is sent.
+/// A write request with its request ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Request {
     pub(super) session: Session,
     pub(super) sequence: u8,
     pub(super) since: u8,
     pub(super) op: Op,
-    /// Ghost: which of the client's wishes it is.
+    /// Ghost state: the index of the client's operation that this request is for.
     pub(super) work: u8,
 }
 
-/// What came of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Answer {
-    /// It took effect.
+    /// The request took effect.
     Done,
-    /// There was nothing to change.
+    /// The request was accepted but changed nothing.
     Unchanged,
-    /// It did not take effect.
+    /// The request was rejected.
     Rejected,
-    /// It is not known whether it did.
+    /// The request may or may not have taken effect.
     Unknown,
 }
 
-/// A session's outcomes by sequence: the revision, and what is answered.
+/// A session's entry in the deduplication table: revision and outcome by sequence number, and the highest evicted
+/// sequence number.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Kept {
     pub(super) writes: BTreeMap<u8, (u8, Answer)>,
     pub(super) forgotten: u8,
 }
 
-/// What members agree on.
+/// The replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Machine {
     pub(super) revision: u8,
-    /// By name: address and value.
+    /// Address and value, by Service name.
     pub(super) services: BTreeMap<u8, (u8, u8)>,
     pub(super) taken: BTreeSet<u8>,
-    /// The session used last comes last.
+    /// The deduplication table, with the most recently used session last.
     pub(super) sessions: Vec<(Session, Kept)>,
+    /// The eviction floor: the highest revision among the outcomes of evicted sessions.
     pub(super) floor: u8,
-    /// Ghost: how often a wish took effect.
+    /// Ghost state: how often each operation took effect, by client and operation index.
     pub(super) effects: BTreeMap<(u8, u8), u8>,
 }
 
-/// An entry of the log.
+/// A log entry.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Entry {
     pub(super) request: Request,
-    /// The address, if the leader chose it.
+    /// The address, if the leader chose it before applying the entry.
     pub(super) address: Option<u8>,
 }
 
@@ -123,7 +128,7 @@ impl Machine {
         self.sessions.iter().find(|(name, _)| *name == session).map(|(_, kept)| kept)
     }
 
-    /// `Pool::next`: the first free address from a place that depends on the request.
+    /// Returns the first free address, searching from a request-dependent offset, as the server's address pool does.
     pub(super) fn free(&self, (seed, size): (u8, u8)) -> Option<u8> {
         (0..size).map(|step| (seed + step) % size).find(|address| !self.taken.contains(address))
     }
@@ -148,7 +153,7 @@ impl Machine {
         freed.is_some()
     }
 
-    /// `forget_session`, for the one not used for the longest time.
+    /// Evicts the least recently used session and raises the floor.
     pub(super) fn forget_oldest(&mut self) {
         if !self.sessions.is_empty() {
             let (_, kept) = self.sessions.remove(0);
@@ -162,7 +167,7 @@ impl Allocate {
         self.mistake == Some(mistake)
     }
 
-    /// `recall`: the answer to a request that is not to be executed.
+    /// Returns the response to a request that must not be executed, because it was or may have been executed before.
     pub(super) fn recall(&self, machine: &Machine, request: &Request) -> Option<Answer> {
         match machine.kept(request.session) {
             Some(kept) => match kept.writes.get(&request.sequence) {
@@ -175,9 +180,11 @@ impl Allocate {
         }
     }
 
-    /// Whether a request without a session may have had one. One that began at the newest revision had none that
-    /// changed anything: if it was executed, then as one that changes nothing, and is so again. Without
-    /// that, forgotten writes that changed nothing raise the floor up to the newest revision, and nobody can write.
+    /// Returns whether a request without a session may belong to an evicted one.
+    ///
+    /// A session that started at the newest revision cannot have changed anything: if its request was executed, it was
+    /// a no-op, and it is again. Without this exception, evicted no-op writes would raise the floor to the newest
+    /// revision and lock out all clients.
     pub(super) fn maybe_forgotten(&self, machine: &Machine, request: &Request) -> bool {
         if request.since == 0 {
             return request.sequence > 1 && machine.floor > 0;
@@ -189,7 +196,7 @@ impl Allocate {
         }
     }
 
-    /// `remember`: keeps an outcome, forgets the oldest beyond the bounds.
+    /// Records an outcome, and evicts the oldest outcomes and sessions beyond the limits.
     pub(super) fn remember(&self, machine: &mut Machine, (request, answer): (&Request, Answer)) {
         let found = machine.sessions.iter().position(|(name, _)| *name == request.session);
         let (name, mut kept) =
@@ -206,7 +213,7 @@ impl Allocate {
         }
     }
 
-    /// `apply`: what is rejected leaves nothing behind.
+    /// Applies an entry. A rejected request leaves no trace.
     pub(super) fn execute(&self, machine: &mut Machine, entry: &Entry) -> Answer {
         let request = &entry.request;
         if let Some(answer) = self.recall(machine, request) {
@@ -244,7 +251,7 @@ impl Allocate {
         !is_there
     }
 
-    /// A snapshot written and read: `records` and `from_records`. The pool is made of the services.
+    /// Returns the state after saving and loading a snapshot. The address pool is rebuilt from the Services.
     pub(super) fn reloaded(&self, machine: &Machine) -> Machine {
         let mut loaded = machine.clone();
         loaded.taken = machine.held();

@@ -1,18 +1,19 @@
-//! The log, the servers with their windows, the watchers with what is on its way to them, and what a mistake is.
+//! The state of the watch model: the log, the servers with their event windows, and the watchers with their messages in
+//! flight. Also defines the deliberate mistakes.
 
-/// Keys there are.
+/// Number of keys.
 pub const KEYS: usize = 2;
 
 /// A write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Op {
-    /// Creates or replaces the object of a key; with the label that a selection asks for, or without it.
+    /// Creates or replaces the object at a key, with or without the label that [`Selector::Labelled`] matches.
     Put(usize, bool),
-    /// Removes the object of a key that has one.
+    /// Deletes the object at a key, which must exist.
     Delete(usize),
 }
 
-/// What is under a key.
+/// A stored object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Object {
     pub(super) revision: u8,
@@ -21,12 +22,12 @@ pub struct Object {
 
 pub type Objects = [Option<Object>; KEYS];
 
-/// What a watcher wants to see.
+/// The objects that a watcher subscribes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Selection {
     /// Every object.
     All,
-    /// Those with the label.
+    /// Objects with the label.
     Labelled,
 }
 
@@ -40,42 +41,42 @@ impl Selection {
     }
 }
 
-/// Ways to get it wrong.
+/// Deliberate bugs that the model checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mistake {
-    /// A resumed watch gives the event at its revision again (`>=`).
+    /// A resumed watch repeats the event at its revision (`>=` instead of `>`).
     ResumeRepeats,
-    /// A resumed watch leaves the first event out.
+    /// A resumed watch skips its first event.
     ResumeSkips,
-    /// A server that is behind a watcher's revision serves it from where it is itself.
+    /// A server that is behind a watcher streams from its own revision instead of waiting.
     ResumeWithoutWaiting,
-    /// The window may be resumed from one revision before its compaction point.
+    /// A watch may resume one revision before the compaction point.
     CompactionOffByOne,
-    /// A stream that the window has passed goes on with what there is.
+    /// A stream that falls behind the event window continues with the remaining events instead of reporting compaction.
     StreamNotTold,
-    /// A watcher that is told `Compacted` resumes at the compaction point and keeps its view.
+    /// A watcher that receives `Compacted` resumes at the compaction point without listing again.
     ResumeAtCompaction,
-    /// An installed snapshot brings the state; the window stays as it was.
+    /// Installing a snapshot updates the state but not the event window.
     WindowNotInstalled,
-    /// An installed snapshot brings the state and the events, and no compaction point.
+    /// Installing a snapshot updates the state and the events but not the compaction point.
     CompactionNotInstalled,
     /// An installed snapshot is not published before the next entry is applied.
     InstallNotPublished,
-    /// A list answers with what the server has.
+    /// A list returns the server's local state without waiting for the read index.
     ListWithoutWaiting,
-    /// A list joins a round that was sent before it came.
+    /// A list joins a ReadIndex round that started before it arrived.
     ListJoinsSentRound,
-    /// A bookmark with the newest revision comes before the events up to it.
+    /// A bookmark precedes the events that it covers.
     EarlyBookmark,
-    /// Removals are not sent.
+    /// Deletions are not sent.
     DeletesForgotten,
-    /// An object that leaves a selection is not sent as a removal.
+    /// No deletion is sent when an object stops matching a selector.
     LeavingForgotten,
-    /// A watcher resumes at the newest revision that was sent to it, received or not.
+    /// A watcher resumes at the last revision that was sent, even if it was not received.
     ResumeFromSent,
 }
 
-/// State and window of a server; the objects follow from the revision.
+/// A server's revision and event window. The objects can be derived from the revision.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Snapshot {
     pub(super) revision: u8,
@@ -89,7 +90,7 @@ impl Snapshot {
         Self { revision: 0, events: Vec::new(), compacted: 0 }
     }
 
-    /// Applies the next entry: `History::push`.
+    /// Applies the next entry, and compacts the event window to `window` events.
     pub(super) fn push(&mut self, window: usize) {
         self.revision += 1;
         self.events.push(self.revision);
@@ -98,7 +99,7 @@ impl Snapshot {
         }
     }
 
-    /// `History::after`: the events after a revision, or the compaction point.
+    /// Returns the events after `revision`, or the compaction point if some of them are gone.
     pub(super) fn after(&self, revision: u8, mistake: Option<Mistake>) -> Result<Vec<u8>, u8> {
         let lenient = u8::from(mistake == Some(Mistake::CompactionOffByOne));
         if revision + lenient < self.compacted {
@@ -108,7 +109,7 @@ impl Snapshot {
     }
 }
 
-/// A server: what it has applied, and what it shows.
+/// A server's applied state, and the state that it has published to readers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Server {
     pub(super) current: Snapshot,
@@ -118,54 +119,54 @@ pub struct Server {
 /// A message to a watcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Item {
-    /// At this revision a key became this.
+    /// A change: the revision, the key, and the new object or `None` for a deletion.
     Event(u8, usize, Option<Object>),
     /// Everything up to this revision was sent.
     Bookmark(u8),
-    /// Events up to this revision are gone: the last message.
+    /// Events up to this revision were compacted. This ends the stream.
     Compacted(u8),
 }
 
-/// What a watcher does.
+/// A watcher's position in the protocol.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// Has to list.
+    /// Must list first.
     Unlisted,
-    /// Was told `Compacted`; has to list.
+    /// Received `Compacted` and must list again.
     Expired,
-    /// Asked a server, when everything up to `acked` was acknowledged; that waits for `index`.
+    /// Waiting for a list response.
     Listing {
-        /// Who was asked.
+        /// The server that received the request.
         server: usize,
-        /// What the answer has to show.
+        /// The revision that was acknowledged when the request was sent. The response must reflect it.
         acked: u8,
-        /// What the server waits for.
+        /// The read index that the server waits for.
         index: u8,
     },
-    /// Has a view and no stream.
+    /// Has a view but no stream.
     Cut,
-    /// Has a stream; `sent` is the server's place in it, `queue` what the watcher has not received yet.
+    /// Has an open stream.
     Watching {
-        /// Whose stream.
+        /// The server that serves the stream.
         server: usize,
-        /// Everything up to here was sent.
+        /// The revision up to which the server has sent everything.
         sent: u8,
-        /// On the way.
+        /// Messages that were sent but not yet received.
         queue: Vec<Item>,
     },
 }
 
-/// A watcher.
+/// A watcher's view and protocol state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Watcher {
     pub(super) revision: u8,
     pub(super) view: Objects,
     pub(super) phase: Phase,
-    /// Its list lacked a write that had been acknowledged.
+    /// Whether its list missed an acknowledged write.
     pub(super) listed_stale: bool,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct World {
     pub(super) log: Vec<Op>,
@@ -175,7 +176,7 @@ pub struct World {
 }
 
 impl World {
-    /// The objects at a revision.
+    /// Returns the objects as of `revision`.
     pub(super) fn at(&self, revision: u8) -> Objects {
         let mut objects = Objects::default();
         for (at, op) in (1..=revision).zip(&self.log) {
@@ -207,7 +208,7 @@ impl Watcher {
         }
     }
 
-    /// The revision up to which the watcher was or will be told everything.
+    /// Returns the revision that the watcher will have once it receives all messages in flight.
     pub(super) fn told(&self) -> u8 {
         match self.last_sent() {
             Some(Item::Event(revision, ..) | Item::Bookmark(revision) | Item::Compacted(revision)) => revision,
