@@ -1,5 +1,5 @@
-//! Fuzz target for what the agent reads of programs: the text of `iptables-save`. The corpus is with the server's
-//! (server/tests/fuzz/README.md).
+//! Fuzz target for the agent's parser of `iptables-save` output. Its corpus is stored with the server's; see
+//! server/tests/fuzz/README.md.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 use fairlead_agent::plan::iptables::{Names, Observed, Space, Table, parse, trace};
@@ -50,14 +50,15 @@ fn iptables_save() {
     fuzz(&Target { name: "iptables", words: &words, structured: None, within: Duration::from_secs(20), law: &law });
 }
 
-/// A rule that is understood is the rule that its rendering says; what is rendered of a table is read back the same; packets
-/// come to an end in it.
+/// Checks three properties: a parsed rule survives rendering and parsing, so does a whole table, and the outcomes of a
+/// traced packet have probabilities that sum to 1. Returns a summary that the fuzzer uses in place of coverage.
 fn saved_law(facts: &NodeFacts, text: &str) -> String {
     let names = Names::default();
     let mut understood = 0;
     let mut options = std::collections::BTreeSet::new();
     for rule in text.lines().filter_map(|line| line.strip_prefix("-A ")?.split_once(' ')).map(|(_, rule)| rule) {
-        // Ours never quote within quotes, nor match a port of no protocol: of such rules no more is asked than an answer.
+        // The agent never writes nested quotes or a port match without a protocol. Such rules only have to parse
+        // without panicking.
         if let Some(parsed) = parse::rule(rule)
             && !rule.contains(['\\', '"'])
             && (parsed.protocol.is_some() || parsed.destination_port.is_none())
@@ -86,7 +87,7 @@ fn saved_law(facts: &NodeFacts, text: &str) -> String {
     let traced = trace::trace(&observed, facts, &packets);
     for one in &traced {
         let all: f64 = one.ends.values().sum();
-        assert!((all - 1.0).abs() < 1e-6, "{all} of a packet ends: {:?}", one.ends);
+        assert!((all - 1.0).abs() < 1e-6, "outcome probabilities sum to {all}: {:?}", one.ends);
     }
     let ends: Vec<String> = traced.iter().flat_map(|one| one.ends.keys().map(|end| format!("{end:?}"))).collect();
     let ends = ends.iter().map(|end| end.split([' ', '{']).next().unwrap_or_default()).collect::<Vec<_>>().join(" ");

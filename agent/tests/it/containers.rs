@@ -1,4 +1,4 @@
-//! Containers as workloads: a stand-in for podman's and docker's API on a socket, with answers as the two give them.
+//! Tests container workloads against a mock of the Podman and Docker API, served on a Unix socket.
 
 use axum::Router;
 use axum::body::Body;
@@ -24,13 +24,13 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::BroadcastStream;
 
-/// What the engine has.
+/// The state of the mock container engine.
 struct Inner {
-    /// As listed, and as inspected.
+    /// Each container's list entry and inspect response.
     containers: Mutex<Vec<(Value, Value)>>,
-    /// Every request fails.
+    /// If set, listing containers fails with status 500.
     broken: Mutex<bool>,
-    /// The response of `/info`.
+    /// The response to `/info`.
     info: Value,
     events: broadcast::Sender<String>,
 }
@@ -43,8 +43,8 @@ async fn list(Shared(engine): Shared<Engine>, RawQuery(query): RawQuery) -> Resp
         return (StatusCode::INTERNAL_SERVER_ERROR, said).into_response();
     }
     assert!(query.unwrap().contains("all=1"));
-    let listed: Vec<Value> = engine.containers.lock().unwrap().iter().map(|(listed, _)| listed.clone()).collect();
-    Value::from(listed).to_string().into_response()
+    let summaries: Vec<Value> = engine.containers.lock().unwrap().iter().map(|(listed, _)| listed.clone()).collect();
+    Value::from(summaries).to_string().into_response()
 }
 
 async fn inspect(Shared(engine): Shared<Engine>, Path(id): Path<String>) -> Response {
@@ -64,7 +64,7 @@ fn engine(info: Value) -> Engine {
     Arc::new(Inner { containers: Mutex::default(), broken: Mutex::default(), info, events: broadcast::channel(16).0 })
 }
 
-/// Serves at a socket until the set is dropped.
+/// Serves the engine's API on `socket` until the returned [`JoinSet`] is dropped.
 fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
     let router = Router::new()
         .route("/containers/json", get(list))
@@ -87,7 +87,7 @@ fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
     served
 }
 
-/// A container as both engines show it.
+/// Returns a container's list entry and inspect response, in the format that Docker and Podman share.
 fn container(id: &str, labels: &Value, state: &str, started: &str) -> (Value, Value) {
     let listed = json!({"Id": id, "Names": [format!("/{id}")], "Image": "web:1", "Labels": labels, "State": state, "Status": "Up"});
     let said = json!({
@@ -99,8 +99,10 @@ fn container(id: &str, labels: &Value, state: &str, started: &str) -> (Value, Va
     (listed, said)
 }
 
+/// Receives the readings that the workload source produces.
 struct Readings(mpsc::Receiver<Reading>);
 
+/// Each method discards readings until one matches, and panics after 20 s.
 impl Readings {
     async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(Result<Found, String>) -> Option<T>) -> T {
         let waited = async {
@@ -111,7 +113,7 @@ impl Readings {
             }
         };
         let waited = tokio::time::timeout(Duration::from_secs(20), waited).await;
-        waited.unwrap_or_else(|_| panic!("not in time: {what}"))
+        waited.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
     }
 
     async fn state(&mut self, name: &str, state: State) -> Workload {
@@ -123,7 +125,7 @@ impl Readings {
 }
 
 #[tokio::test]
-async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
+async fn follows_container_events_and_reports_engine_failures() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("docker.sock");
     let engine = engine(json!({"ServerVersion": "20.10.24"}));
@@ -138,10 +140,10 @@ async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
     let running =
         tokio::spawn(run(Socket { source: Source::Docker, path: socket.clone(), scope: String::new() }, sender));
     let mut readings = Readings(receiver);
-    assert!(readings.until("no socket", Result::err).await.contains("docker.sock"));
+    assert!(readings.until("an error about the missing socket", Result::err).await.contains("docker.sock"));
     let served = serve(&engine, &socket);
-    readings.until("nothing", |found| found.ok().filter(|found| found.workloads.is_empty())).await;
-    // The stream of events is opened beside the first reading.
+    readings.until("an empty reading", |found| found.ok().filter(|found| found.workloads.is_empty())).await;
+    // The event stream is opened concurrently with the first reading.
     tokio::time::timeout(Duration::from_secs(10), async {
         while engine.events.receiver_count() == 0 {
             tokio::task::yield_now().await;
@@ -157,11 +159,12 @@ async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
     ]);
     tell("start", "");
     let web = readings.state("c1", State::Running(None)).await;
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}: not by the clock", begun.elapsed());
+    assert!(begun.elapsed() < Duration::from_secs(10), "took {:?}; the event should trigger a reading before the periodic one", begun.elapsed());
     assert_eq!(web.form.pod.metadata.clone().unwrap().labels["app"], "shop");
     let port = web.form.pod.spec.clone().unwrap().containers[0].ports[0].clone();
     assert_eq!((port.container_port, port.host_port), (80, 8080));
-    // docker: the signal is told, and it runs until it has stopped. Other signals mean something else.
+    // Docker sends a `kill` event and lists the container as running until it exits. Only the stop signal (SIGQUIT)
+    // counts as stopping.
     tell("kill", "1");
     tell("kill", "3");
     readings.state("c1", State::Stopping).await;
@@ -171,34 +174,35 @@ async fn containers_are_read_at_every_event_and_a_lost_socket_is_no_answer() {
     set(&[container("c1", &labels, "running", "t2")]);
     tell("start", "");
     let again = readings.state("c1", State::Running(None)).await;
-    assert_ne!(again.run, web.run, "another run");
-    // podman: a state that docker doesn't have, and no event.
+    assert_ne!(again.run, web.run, "a restart must change the run ID");
+    // Podman sends no event, but has a `stopping` state that Docker lacks.
     set(&[container("c1", &labels, "stopping", "t2")]);
     readings.state("c1", State::Stopping).await;
     set(&[container("c1", &labels, "running", "t3")]);
     readings.state("c1", State::Running(None)).await;
 
-    // An engine that is in trouble, and one that is gone, say nothing of any container.
+    // A failing or missing engine must produce an error, not an empty list of containers.
     *engine.broken.lock().unwrap() = true;
-    assert!(readings.until("trouble", Result::err).await.contains("500 a container is in a state"));
+    assert!(readings.until("an engine error", Result::err).await.contains("500 a container is in a state"));
     *engine.broken.lock().unwrap() = false;
     readings.state("c1", State::Running(None)).await;
     drop(served);
     std::fs::remove_file(&socket).unwrap();
-    readings.until("gone", Result::err).await;
+    readings.until("an error after the socket is removed", Result::err).await;
     set(&[]);
     let _served = serve(&engine, &socket);
-    let found = readings.until("back", Result::ok).await;
+    let found = readings.until("a reading after the engine returns", Result::ok).await;
     assert_eq!(
         (found.workloads.len(), found.alive.map(|alive| alive.len())),
         (0, Some(0)),
-        "what isn't listed is gone"
+        "unlisted containers must be treated as removed"
     );
     drop(readings);
     tokio::time::timeout(Duration::from_secs(10), running).await.unwrap().unwrap();
 }
 
-/// A container as Podman 4.3 shows it after `-p 9000-9001:7000-7001`: the list has only the first port of the range.
+/// Returns a container as Podman 4.3 reports it after `-p 9000-9001:7000-7001`. The list entry contains only the first
+/// port of the range.
 fn podman_container(number: u8, labels: &Value, state: &str, health: &str) -> (Value, Value) {
     let (mut listed, mut inspected) = container(&format!("c{number}"), labels, state, "t1");
     let first = 9000 + u16::from(number) * 10;
@@ -211,7 +215,7 @@ fn podman_container(number: u8, labels: &Value, state: &str, health: &str) -> (V
     (listed, inspected)
 }
 
-/// Serves an engine and reads it until the set is dropped.
+/// Serves `engine` and follows it as a workload source until the returned [`JoinSet`] is dropped.
 fn read(engine: &Engine, dir: &tempfile::TempDir) -> (Readings, JoinSet<()>) {
     let path = dir.path().join("api");
     let (mut tasks, (sender, receiver)) = (serve(engine, &path), mpsc::channel(16));
@@ -220,7 +224,7 @@ fn read(engine: &Engine, dir: &tempfile::TempDir) -> (Readings, JoinSet<()>) {
 }
 
 #[tokio::test]
-async fn published_ports_are_those_of_all_containers_with_a_process_unless_the_engine_is_rootless() {
+async fn reports_published_ports_of_live_containers_unless_rootless() {
     for is_rootless in [false, true] {
         let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
         let engine = engine(json!({"BuildahVersion": "1.28.2", "Rootless": is_rootless}));
@@ -242,7 +246,7 @@ async fn published_ports_are_those_of_all_containers_with_a_process_unless_the_e
 }
 
 #[tokio::test]
-async fn a_change_of_health_in_podman_is_found_without_an_event() {
+async fn detects_podman_health_change_without_event() {
     let (dir, labels) = (tempfile::tempdir().unwrap(), json!({"fairlead.io/name": "web"}));
     let engine = engine(json!({"BuildahVersion": "1.28.2"}));
     let set = |health| *engine.containers.lock().unwrap() = vec![podman_container(2, &labels, "running", health)];
@@ -254,7 +258,7 @@ async fn a_change_of_health_in_podman_is_found_without_an_event() {
 }
 
 #[tokio::test]
-async fn a_docker_container_without_a_process_has_no_ports_and_is_no_problem() {
+async fn missing_ports_are_a_problem_only_for_running_containers() {
     let (dir, engine) = (tempfile::tempdir().unwrap(), engine(json!({})));
     let without_ports = |state: &str| {
         let (listed, mut inspected) = container(state, &json!({"fairlead.io/name": "web"}), state, "t1");

@@ -1,4 +1,5 @@
-//! The host's facts have the same effect in all three data planes, traced through the rules that each one plans.
+//! Checks that [`HostFacts`] have the same effect in all three data planes, by tracing packets through their planned
+//! rules.
 
 use crate::common::traced::held;
 use crate::common::{endpoint, facts, service, view};
@@ -40,7 +41,7 @@ fn expect(host: &HostFacts, source: &str, destination: &str, outcome: &str) {
 }
 
 #[test]
-fn a_network_of_the_host_in_the_service_range_is_left_alone() {
+fn leaves_host_network_inside_service_range_untouched() {
     let host = HostFacts {
         shared_ranges: vec!["10.96.0.0/12".parse().unwrap()],
         protected: vec!["10.100.0.0/24".parse().unwrap()],
@@ -57,13 +58,13 @@ fn a_network_of_the_host_in_the_service_range_is_left_alone() {
 }
 
 #[test]
-fn an_external_address_of_another_host_captures_only_the_services_port() {
+fn external_ip_of_another_host_captures_only_service_port() {
     let host = HostFacts { other_hosts: ["10.0.0.12".parse().unwrap()].into(), ..HostFacts::default() };
     expect(&host, NODE, "10.0.0.12:22", "10.0.0.12:22");
 }
 
 #[test]
-fn a_published_port_leads_to_its_container() {
+fn published_port_routes_to_its_container() {
     let container = "172.17.0.2:80".parse().unwrap();
     let port = PublishedPort { protocol: Protocol::Tcp, host_address: None, host_port: 8080, container };
     let container_networks = vec!["172.17.0.0/16".parse().unwrap()];
@@ -75,7 +76,7 @@ fn a_published_port_leads_to_its_container() {
 }
 
 #[test]
-fn only_a_multihomed_nodes_own_connections_are_masqueraded() {
+fn multihomed_node_masquerades_only_its_own_service_traffic() {
     let host = HostFacts { multihomed: vec![Family::V4], ..HostFacts::default() };
     expect(&HostFacts::default(), NODE, "10.96.0.80:80", "10.0.0.12:8080");
     expect(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
@@ -84,7 +85,7 @@ fn only_a_multihomed_nodes_own_connections_are_masqueraded() {
 }
 
 #[test]
-fn the_transit_guard_forwards_service_traffic_only() {
+fn transit_guard_forwards_only_service_traffic() {
     for interfaces in [Some(vec!["eth0".to_owned()]), None] {
         let guard = TransitGuard { family: Family::V4, interfaces, bridges: vec!["br0".to_owned()] };
         let host = HostFacts { transit_guards: vec![guard], ..HostFacts::default() };

@@ -1,5 +1,4 @@
-//! What an agent says of its kernel beside the loop that changes it: drift by name, never a change under way; where
-//! packets go; and what becomes of drift that was repaired.
+//! Tests data plane queries that run concurrently with the reconcile loop: diffs, packet traces and drift reports.
 
 use crate::common::moody::Moody;
 use crate::common::{changed, endpoint, facts, full, service};
@@ -22,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 const NEVER: Duration = Duration::from_secs(3600);
 const NAT: Space = Space::new(Family::V4, Table::Nat);
 
-/// An agent's loop and its answers, without a stream.
+/// A reconcile loop and its query handler, without a connection to a server.
 struct Rig {
     shared: Arc<Shared>,
     kernel: Arc<Moody>,
@@ -43,7 +42,7 @@ impl Rig {
         tokio::spawn(reconcile.audit_every(audit).watched(asked, drifts.clone()).run(cancel.clone()));
         let reader = Reader::<IptablesPlane> { kernel: kernel.clone(), asks };
         let dataplane = Arc::new(Dataplane {
-            mode: "moody",
+            mode: "fake",
             inspect: Box::new(Inspector { reader, facts: facts("node1") }),
             drifts,
             facts: facts("node1"),
@@ -65,7 +64,7 @@ impl Rig {
 
     async fn until(&mut self, revision: u64) {
         let served = self.progress.wait_for(|progress| progress.applied >= revision);
-        tokio::time::timeout(Duration::from_secs(10), served).await.expect("in time").unwrap();
+        tokio::time::timeout(Duration::from_secs(10), served).await.expect("timed out waiting for the revision").unwrap();
     }
 
     async fn ask(&self, query: DataplaneQuery) -> DataplaneAnswer {
@@ -73,7 +72,7 @@ impl Rig {
         tokio::task::spawn_blocking(move || dataplane.answer(&query)).await.unwrap()
     }
 
-    /// Somebody else removes the way to one of the two endpoints.
+    /// Simulates another program deleting the rule that leads to the first of the two endpoints.
     fn harm(&self) {
         self.kernel.model.tamper(|tables| {
             let chains = tables.observed.chains.get_mut(&NAT).unwrap();
@@ -99,7 +98,7 @@ fn trace(source: &str, destination: &str, (port, protocol): (u32, &str)) -> Data
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_difference_is_named_and_shows_where_packets_go() {
+async fn diff_and_trace_reveal_drift() {
     let rig = Rig::start(NEVER).await;
     let answer = rig.ask(diff()).await;
     let found = answer.diff.unwrap();
@@ -127,7 +126,7 @@ async fn a_difference_is_named_and_shows_where_packets_go() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_makes_no_sense_is_said_in_one_sentence() {
+async fn invalid_trace_query_returns_one_line_error() {
     let rig = Rig::start(NEVER).await;
     for (query, says) in [
         (trace("here", "10.96.0.10", (80, "")), "\"here\" is not an address"),
@@ -145,9 +144,9 @@ async fn what_makes_no_sense_is_said_in_one_sentence() {
     assert_eq!(nobody.kernel.unwrap().ends[0].destination, "10.1.2.3:80");
 }
 
-/// The rules change while the kernel is being read: that is no drift.
+/// Updates that the agent applies while the kernel is being read must not be reported as drift.
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_under_way_are_no_difference() {
+async fn concurrent_updates_are_not_reported_as_drift() {
     let mut rig = Rig::start(NEVER).await;
     rig.kernel.observe_ms.store(300, Ordering::Relaxed);
     let asking = {
@@ -163,7 +162,7 @@ async fn changes_under_way_are_no_difference() {
     assert_eq!(answer.diff.as_ref().map(|diff| diff.count), Some(0), "{answer:?}");
     rig.until(21).await;
 
-    // A batch was refused, and part of it may be in: the reading says nothing, and that is said.
+    // A rejected batch may be partly applied, so a concurrent read is inconclusive and the query must fail.
     rig.kernel.refuse.store(1, Ordering::Relaxed);
     rig.kernel.observe_ms.store(2_000, Ordering::Relaxed);
     let before = rig.kernel.readings.load(Ordering::Relaxed);
@@ -188,12 +187,12 @@ async fn changes_under_way_are_no_difference() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn repaired_drift_is_reported_by_name() {
+async fn reports_repaired_drift_by_name() {
     let rig = Rig::start(Duration::from_millis(50)).await;
     rig.harm();
-    tokio::time::timeout(Duration::from_secs(10), rig.dataplane.drifts.changed()).await.expect("in time");
+    tokio::time::timeout(Duration::from_secs(10), rig.dataplane.drifts.changed()).await.expect("timed out waiting for a drift report");
     let report = rig.dataplane.drifts.take().unwrap();
     assert_eq!(report.count, 1);
     assert!(report.names[0].contains("KUBE-SVC-"), "{:?}", report.names);
-    assert_eq!(rig.ask(diff()).await.diff.unwrap().count, 0, "it is repaired");
+    assert_eq!(rig.ask(diff()).await.diff.unwrap().count, 0, "the drift must be repaired");
 }

@@ -1,5 +1,7 @@
-//! What the kernel remembers of connections when services change: real packets through real rules, in nftables and in both
-//! kinds of iptables. Needs root and Debian's packages; without them it fails and says so, it never skips.
+//! Tests conntrack cleanup after Service changes, with real packets in nftables, iptables-nft and iptables-legacy.
+//!
+//! Requires root and the nftables, iptables, iproute2 and conntrack packages. The tests fail rather than skip without
+//! them.
 
 use crate::common::net::{Net, PATIENCE, sh, soon};
 use crate::common::programmed::{Programmed, Services};
@@ -19,10 +21,10 @@ const ECHO_V6: &str = "[fd00:96::10]:81";
 const DNS_V6: &str = "[fd00:96::10]:53";
 const NODE_PORT: u16 = 30_081;
 
-/// Makes a plane as an agent's start does.
+/// Programs a data plane the way a starting agent does.
 type Start<'a, P> = dyn Fn(&Services) -> Programmed<P> + 'a;
 
-/// The same story in every plane.
+/// Runs a scenario against nftables and both iptables flavors, each in fresh namespaces.
 fn everywhere(tag: &str, story: &Story) {
     let net = Net::build(&format!("{tag}n"));
     (story.nftables)(&net, &|services| {
@@ -38,31 +40,49 @@ fn everywhere(tag: &str, story: &Story) {
     }
 }
 
+/// One generic scenario, instantiated for each data plane.
 struct Story {
     nftables: fn(&Net, &Start<'_, NftablesPlane>),
     iptables: fn(&Net, &Start<'_, IptablesPlane>),
 }
 
-macro_rules! stories {
-    ($($name:ident $tag:literal $story:ident)*) => {
-        $(#[test]
-        fn $name() {
-            everywhere($tag, &Story { nftables: $story::<NftablesPlane>, iptables: $story::<IptablesPlane> });
-        })*
-    };
+#[test]
+fn resets_connections_to_dead_pod() {
+    everywhere("fa", &Story { nftables: dead::<NftablesPlane>, iptables: dead::<IptablesPlane> });
 }
 
-stories! {
-    a_client_of_a_dead_pod_learns_it_at_once "fa" dead
-    a_draining_pod_keeps_its_flows "fb" draining
-    udp_of_a_deleted_service_and_of_another_node_port_is_forgotten "fc" deleted
-    a_restart_wipes_nothing_that_lives "fd" restart
-    sctp_associations_are_forgotten_and_kept "fe" sctp
-    many_flows_hold_up_no_acknowledgement "ff" many
-    a_closed_connection_is_left_alone_and_its_port_used_again "fg" closed
+#[test]
+fn keeps_flows_of_draining_pod() {
+    everywhere("fb", &Story { nftables: draining::<NftablesPlane>, iptables: draining::<IptablesPlane> });
 }
 
-/// How a pod is, if it is an endpoint.
+#[test]
+fn deletes_udp_flows_of_removed_service_or_node_port() {
+    everywhere("fc", &Story { nftables: deleted::<NftablesPlane>, iptables: deleted::<IptablesPlane> });
+}
+
+#[test]
+fn restart_keeps_live_flows() {
+    everywhere("fd", &Story { nftables: restart::<NftablesPlane>, iptables: restart::<IptablesPlane> });
+}
+
+#[test]
+fn deletes_only_stale_sctp_flows() {
+    everywhere("fe", &Story { nftables: sctp::<NftablesPlane>, iptables: sctp::<IptablesPlane> });
+}
+
+// .config/nextest.toml matches this name to run the test alone.
+#[test]
+fn many_flows_hold_up_no_rule_update() {
+    everywhere("ff", &Story { nftables: many::<NftablesPlane>, iptables: many::<IptablesPlane> });
+}
+
+#[test]
+fn keeps_entry_of_closed_connection_and_allows_port_reuse() {
+    everywhere("fg", &Story { nftables: closed::<NftablesPlane>, iptables: closed::<IptablesPlane> });
+}
+
+/// The state of an endpoint's pod, with the pod's number.
 #[derive(Clone, Copy)]
 enum Pod {
     Ready(u8),
@@ -98,7 +118,7 @@ fn at(pods: &[Pod]) -> (ServiceItem, Vec<Endpoint>) {
     web(pods, NODE_PORT)
 }
 
-/// The same with both families.
+/// Like [`ipv4_service`], with an IPv6 ClusterIP as well.
 fn dual(pods: &[Pod]) -> (ServiceItem, Vec<Endpoint>) {
     let (item, endpoints) = at(pods);
     (ServiceItem { cluster_ips: vec!["10.96.0.10".into(), "fd00:96::10".into()], ..item }, endpoints)
@@ -116,17 +136,18 @@ fn echo(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0; 6])
 }
 
-/// What a client sees that goes on asking.
+/// Repeats the echo request until it fails. Returns the error kind and the time until the failure.
 fn told(stream: &mut TcpStream) -> (ErrorKind, Duration) {
     let begun = Instant::now();
     loop {
         match echo(stream) {
-            Ok(()) => assert!(begun.elapsed() < PATIENCE, "it still answers"),
+            Ok(()) => assert!(begun.elapsed() < PATIENCE, "the connection is still open"),
             Err(error) => return (error.kind(), begun.elapsed()),
         }
     }
 }
 
+/// Returns a function that sends a UDP request from a fixed source port and returns the response.
 fn asker(net: &Net) -> impl Fn(&str) -> io::Result<String> {
     let sockets = net.inside("out", || ["0.0.0.0:0", "[::]:0"].map(|any| UdpSocket::bind(any).unwrap()));
     sockets.iter().for_each(|socket| socket.set_read_timeout(Some(Duration::from_millis(300))).unwrap());
@@ -139,13 +160,13 @@ fn asker(net: &Net) -> impl Fn(&str) -> io::Result<String> {
     }
 }
 
-/// Remembered flows of a protocol to a port.
+/// Counts the node's conntrack entries with this protocol and original destination port.
 fn remembered(net: &Net, protocol: &str, port: u16) -> usize {
     let listed = sh(&format!("ip netns exec {} conntrack -L -p {protocol} --orig-port-dst {port}", net.name("node")));
     listed.lines().filter(|line| line.contains("dport=")).count()
 }
 
-/// How many resets a namespace has sent.
+/// Returns the number of TCP resets that a namespace has sent.
 fn resets(net: &Net, name: &str) -> u64 {
     let counters = sh(&format!("ip netns exec {} cat /proc/net/snmp", net.name(name)));
     let tcp: Vec<Vec<&str>> =
@@ -154,7 +175,8 @@ fn resets(net: &Net, name: &str) -> u64 {
     tcp[1][at].parse().unwrap()
 }
 
-/// Waits until no translated TCP flow leads to a pod: a client that sends earlier repeats itself ever more rarely.
+/// Waits until the node has no translated TCP flow to `pod`. A client that sent earlier would back off exponentially,
+/// which would distort the measured time.
 fn cut(net: &Net, pod: u8) {
     let led = || -> usize {
         let of = |(family, pod): (&str, String)| {
@@ -166,16 +188,16 @@ fn cut(net: &Net, pod: u8) {
         let v4 = ("ipv4", format!("10.244.{pod}.2"));
         of(v4) + of(("ipv6", format!("fd00:244:{pod}::2")))
     };
-    soon("flows to a dead pod", led, |count| *count == 0);
+    soon("flows to the dead pod are deleted", led, |count| *count == 0);
 }
 
 fn dead<P: Plane>(net: &Net, start: &Start<'_, P>) {
     let mut plane = start(&[dual(&[Pod::Ready(1)])]);
     let node_port = format!("192.0.2.1:{NODE_PORT}");
-    // So that no neighbour is looked for later on: a solicitation that is lost is repeated after a second only.
+    // Resolve the neighbours now, because a lost solicitation is only repeated after a second.
     drop(["10.244.2.2:8081", "[fd00:244:2::2]:8081"].map(|to| connect(net, to)));
     let lost = [ECHO, ECHO_V6, &node_port].map(|to| (to, connect(net, to)));
-    // The pod is gone without a word: no FIN, no RST.
+    // The pod disappears without sending a FIN or RST.
     sh(&format!("ip -n {} link set eth0 down", net.name("pod1")));
     plane.step(&[dual(&[Pod::Ready(2)])]);
     cut(net, 1);
@@ -184,9 +206,10 @@ fn dead<P: Plane>(net: &Net, start: &Start<'_, P>) {
         assert_eq!(kind, ErrorKind::ConnectionReset, "{to} after {took:?}");
         assert!(took < Duration::from_secs(1), "{to}: {took:?}");
     }
-    // By whom: the kernel picked the connections up in their middle and sent them to the other pod, which doesn't know them.
+    // The resets came from pod2: conntrack picked the connections up mid-stream and sent them there, and pod2 has no
+    // sockets for them.
     assert!(resets(net, "pod2") >= 3, "{}", resets(net, "pod2"));
-    // And with no other endpoint that could answer.
+    // Connections must also be reset when no endpoint is left.
     let last = [ECHO, ECHO_V6].map(|to| (to, connect(net, to)));
     sh(&format!("ip -n {} link set eth0 down", net.name("pod2")));
     plane.step(&[dual(&[])]);
@@ -207,17 +230,17 @@ fn draining<P: Plane>(net: &Net, start: &Start<'_, P>) {
     }
     plane.step(&[dual(&[Pod::Ready(2), Pod::Draining(1)])]);
     let begun = Instant::now();
-    // Longer than both looks that a forgotten flow would have got.
+    // Outlast both conntrack cleanup passes, which would have deleted a stale flow.
     while begun.elapsed() < Duration::from_secs(2) {
         kept.iter_mut().for_each(|stream| echo(stream).unwrap());
         for dns in [DNS, DNS_V6] {
             assert_eq!(ask(dns).unwrap(), "pod1");
         }
     }
-    assert_eq!(asker(net)(DNS).unwrap(), "pod2", "nothing new");
+    assert_eq!(asker(net)(DNS).unwrap(), "pod2", "a draining pod must get no new flows");
     plane.step(&[dual(&[Pod::Ready(2)])]);
     for dns in [DNS, DNS_V6] {
-        soon("the drained pod is gone", || ask(dns).unwrap_or_default(), |answer| answer == "pod2");
+        soon("the flow leaves the removed pod", || ask(dns).unwrap_or_default(), |answer| answer == "pod2");
     }
     for mut stream in kept {
         assert_eq!(told(&mut stream).0, ErrorKind::ConnectionReset);
@@ -230,27 +253,27 @@ fn deleted<P: Plane>(net: &Net, start: &Start<'_, P>) {
     assert_eq!(ask(DNS).unwrap(), "pod1");
     assert_eq!(ask(&by_node_port).unwrap(), "pod1");
     let mut stream = connect(net, ECHO);
-    // Another nodePort.
+    // Change the NodePort.
     plane.step(&[web(&[Pod::Ready(1)], NODE_PORT + 1)]);
-    soon("the old nodePort", || remembered(net, "udp", NODE_PORT), |count| *count == 0);
+    soon("flows to the old NodePort are deleted", || remembered(net, "udp", NODE_PORT), |count| *count == 0);
     ask(&by_node_port).unwrap_err();
-    assert_eq!(remembered(net, "udp", 53), 1, "the other flow is left alone");
+    assert_eq!(remembered(net, "udp", 53), 1, "the ClusterIP flow must be kept");
     assert_eq!(
-        soon("the new nodePort", || ask(&format!("192.0.2.1:{}", NODE_PORT + 1)), Result::is_ok).unwrap(),
+        soon("the new NodePort is served", || ask(&format!("192.0.2.1:{}", NODE_PORT + 1)), Result::is_ok).unwrap(),
         "pod1"
     );
-    // No endpoint.
+    // Remove all endpoints.
     plane.step(&[web(&[], NODE_PORT + 1)]);
-    soon("no endpoint", || remembered(net, "udp", 53) + remembered(net, "udp", NODE_PORT + 1), |count| *count == 0);
-    // The service is deleted: what TCP has lives as long as the pod, as in Kubernetes.
+    soon("flows are deleted when no endpoint is left", || remembered(net, "udp", 53) + remembered(net, "udp", NODE_PORT + 1), |count| *count == 0);
+    // Delete the Service. As in Kubernetes, its TCP connections last as long as the pod does.
     plane.step(&[at(&[Pod::Ready(1)])]);
     stream = {
         drop(stream);
         connect(net, ECHO)
     };
-    soon("served again", || ask(DNS), Result::is_ok).unwrap();
+    soon("the Service is served again", || ask(DNS), Result::is_ok).unwrap();
     plane.step(&[]);
-    soon("the service is deleted", || remembered(net, "udp", 53), |count| *count == 0);
+    soon("flows of the deleted Service are deleted", || remembered(net, "udp", 53), |count| *count == 0);
     ask(DNS).unwrap_err();
     echo(&mut stream).unwrap();
 }
@@ -260,7 +283,7 @@ fn restart<P: Plane>(net: &Net, start: &Start<'_, P>) {
     let mut served = connect(net, ECHO);
     let to_served = asker(net);
     assert_eq!(to_served(DNS).unwrap(), "pod1");
-    // Flows to the other pod from before it began to end.
+    // Create flows to pod2 before it starts draining.
     plane.step(&[at(&[Pod::Ready(2), Pod::Draining(1)])]);
     let (mut drained, to_drained) = (connect(net, ECHO), asker(net));
     assert_eq!(to_drained(DNS).unwrap(), "pod2");
@@ -274,18 +297,18 @@ fn restart<P: Plane>(net: &Net, start: &Start<'_, P>) {
     };
     let before = ids();
     assert_eq!(before.len(), 4, "{before:?}");
-    // Its end waits for what is to be forgotten.
+    // Dropping the plane waits for pending conntrack cleanup.
     drop(plane);
     let plane = start(&[at(&[Pod::Ready(1), Pod::Draining(2)])]);
     drop(plane);
-    assert_eq!(ids(), before, "the very same entries");
+    assert_eq!(ids(), before, "a restart must keep the same conntrack entries");
     for stream in [&mut served, &mut drained] {
         echo(stream).unwrap();
     }
     assert_eq!((to_served(DNS).unwrap().as_str(), to_drained(DNS).unwrap().as_str()), ("pod1", "pod2"));
-    // The drained pod ends while no agent looks: its flows are found all the same, though no rule speaks of it.
+    // The draining pod is removed while no agent runs. Its flows must be deleted although no rule mentions it.
     let plane = start(&[at(&[Pod::Ready(1)])]);
-    soon("a pod that ended unseen", || to_drained(DNS).unwrap_or_default(), |answer| answer == "pod1");
+    soon("the flow leaves the pod that was removed during the restart", || to_drained(DNS).unwrap_or_default(), |answer| answer == "pod1");
     assert_eq!(told(&mut drained).0, ErrorKind::ConnectionReset);
     echo(&mut served).unwrap();
     drop(plane);
@@ -307,7 +330,7 @@ fn sctp<P: Plane>(net: &Net, start: &Start<'_, P>) {
         let heard = |socket: &Socket| {
             let mut buffer = [0; 128];
             let length = (&mut &*socket).read(&mut buffer).ok()?;
-            // Behind the IP header.
+            // The destination port follows the 20-byte IP header and the source port.
             (length > 24 && buffer[22..24] == 8054_u16.to_be_bytes()).then_some(())
         };
         (1..).zip(&pods).filter_map(|(number, socket)| heard(socket).map(|()| number)).collect::<Vec<u8>>()
@@ -315,24 +338,25 @@ fn sctp<P: Plane>(net: &Net, start: &Start<'_, P>) {
     assert_eq!(send(), [1]);
     assert_eq!(remembered(net, "sctp", 54), 1);
     plane.step(&[at(&[Pod::Ready(2), Pod::Draining(1)])]);
-    assert_eq!(send(), [1], "draining");
+    assert_eq!(send(), [1], "a draining pod keeps its association");
     std::thread::sleep(Duration::from_millis(700));
-    assert_eq!(send(), [1], "draining, after both looks");
+    assert_eq!(send(), [1], "the association must survive both cleanup passes");
     plane.step(&[at(&[Pod::Ready(2)])]);
-    soon("gone", send, |pods| pods == &[2]);
+    soon("the flow leaves the removed pod", send, |pods| pods == &[2]);
     assert_eq!(remembered(net, "sctp", 54), 1);
     plane.step(&[at(&[])]);
-    soon("no endpoint", || remembered(net, "sctp", 54), |count| *count == 0);
+    soon("flows are deleted when no endpoint is left", || remembered(net, "sctp", 54), |count| *count == 0);
     plane.step(&[at(&[Pod::Ready(1)])]);
-    soon("served again", send, |pods| pods == &[1]);
+    soon("the Service is served again", send, |pods| pods == &[1]);
     plane.step(&[]);
-    soon("deleted", || remembered(net, "sctp", 54), |count| *count == 0);
+    soon("flows of the deleted Service are deleted", || remembered(net, "sctp", 54), |count| *count == 0);
 }
 
-/// A connection that takes a closed one's place may have the same id in the kernel: who deletes the one cuts the other.
+/// A connection that reuses a closed connection's port may get the same conntrack ID. Deleting the closed entry could
+/// then break the new connection, so closed entries must be left alone.
 fn closed<P: Plane>(net: &Net, start: &Start<'_, P>) {
     let mut plane = start(&[at(&[Pod::Ready(1)])]);
-    // The client closes first, and may use its port again after a second.
+    // The client closes first. This setting lets it reuse its port after a second.
     sh(&format!("ip netns exec {} sysctl -qw net.ipv4.tcp_tw_reuse=1", net.name("out")));
     let again = || {
         let socket = net.inside("out", || Socket::new(Domain::IPV4, Type::STREAM, None).unwrap());
@@ -346,7 +370,7 @@ fn closed<P: Plane>(net: &Net, start: &Start<'_, P>) {
     let mut open = connect(net, ECHO);
     plane.step(&[at(&[Pod::Ready(2)])]);
     assert_eq!(told(&mut open).0, ErrorKind::ConnectionReset);
-    // Both looks are over.
+    // Wait for both conntrack cleanup passes.
     std::thread::sleep(Duration::from_millis(1_200));
     let listed = sh(&format!("ip netns exec {} conntrack -L -p tcp --orig-port-src 40123", net.name("node")));
     assert!(listed.contains("TIME_WAIT") && listed.contains("src=10.244.1.2"), "{listed}");
@@ -354,17 +378,18 @@ fn closed<P: Plane>(net: &Net, start: &Start<'_, P>) {
     echo(&mut again().unwrap()).unwrap();
 }
 
-/// So many flows that a look at all of them takes much longer than rules do.
+/// Creates enough flows that scanning them takes much longer than a rule update, and checks that updates do not wait
+/// for the scan.
 fn many<P: Plane>(net: &Net, start: &Start<'_, P>) {
     const FLOWS: u16 = 60_000;
     let mut plane = start(&[at(&[Pod::Ready(1)])]);
     let alone = quickest(&mut plane);
-    // So that nothing is left to be looked for.
+    // Dropping the plane finishes pending conntrack cleanup.
     drop(plane);
     let mut plane = start(&[at(&[Pod::Ready(1)])]);
     let crowd = net.inside("out", || UdpSocket::bind("0.0.0.0:0").unwrap());
     for port in 1..=FLOWS {
-        // Nothing listens there; the refusals come back to this socket.
+        // Nothing listens on these ports, so the ICMP errors return to this socket.
         let _ = crowd.send_to(b"!", ("10.244.2.2", port));
         let _ = crowd.send_to(b"!", ("10.244.2.2", port));
     }
@@ -375,17 +400,18 @@ fn many<P: Plane>(net: &Net, start: &Start<'_, P>) {
     assert_eq!(ask(DNS).unwrap(), "pod1");
     let begun = Instant::now();
     plane.change(&[at(&[Pod::Ready(2)])]);
-    soon("it is forgotten among them", || ask(DNS).unwrap_or_default(), |answer| answer == "pod2");
+    soon("the stale flow is deleted from the large table", || ask(DNS).unwrap_or_default(), |answer| answer == "pod2");
     let forgotten = begun.elapsed();
     assert_eq!(told(&mut stream).0, ErrorKind::ConnectionReset);
-    assert!(count() > there - 100, "nothing else is");
+    assert!(count() > there - 100, "unrelated flows must be kept");
     plane.change(&[at(&[Pod::Ready(1)])]);
     let among = quickest(&mut plane);
-    eprintln!("{there} flows: forgotten after {forgotten:?}; a change took {among:?}, without them {alone:?}");
-    assert!(among < alone + Duration::from_millis(60), "{among:?}, without the flows {alone:?}");
+    eprintln!("{there} flows: cleanup took {forgotten:?}; an update took {among:?}, and {alone:?} without the flows");
+    assert!(among < alone + Duration::from_millis(60), "an update took {among:?}, and {alone:?} without the flows");
 }
 
-/// The shortest of a few changes that take more endpoints away than are looked for one by one.
+/// Returns the shortest time of four updates, each removing too many endpoints for conntrack cleanup to handle one by
+/// one.
 fn quickest<P: Plane>(plane: &mut Programmed<P>) -> Duration {
     let many: Vec<Pod> = (1..=12).map(Pod::Ready).collect();
     let change = |_| {

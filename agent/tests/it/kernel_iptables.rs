@@ -1,7 +1,7 @@
-//! The real kernel: rules written by the real programs into network namespaces, and real packets through them.
+//! Tests the iptables data plane on a real kernel, with real packets.
 //!
-//! A node with two pods behind it and a client outside, made anew for each test under names of its own. Needs root and
-//! Debian's iptables, iproute2 and conntrack; without them it fails and says so, it never skips.
+//! Each test creates its own network namespaces: a node, two pods and an external client. Requires root and the
+//! iptables, nftables, iproute2 and conntrack packages. The tests fail rather than skip without them.
 
 use crate::common::agent::{Agent, within};
 use crate::common::net::{Net, PATIENCE, sh, soon};
@@ -25,7 +25,7 @@ fn iptables(net: &Net, flavor: Flavor) -> Iptables {
     Iptables::new(Names::new("KUBE").unwrap()).in_namespace(Some(net.path("node"))).flavor(flavor)
 }
 
-/// Both tables of both families as text, without counters and dates.
+/// Returns the `nat` and `filter` tables of both IP families as text, without counters or timestamps.
 fn dump(net: &Net, flavor: &str) -> String {
     let mut text = String::new();
     for program in ["iptables", "ip6tables"] {
@@ -43,7 +43,7 @@ fn facts() -> NodeFacts {
     NodeFacts { node_ips: vec!["192.0.2.1".parse().unwrap()], ..crate::common::facts("node1") }
 }
 
-/// A kernel and what it was told to hold.
+/// An iptables kernel and its desired state.
 type Plane = Programmed<IptablesPlane>;
 
 fn start(kernel: Iptables, services: &Services) -> Plane {
@@ -80,16 +80,16 @@ fn packets_go_where_the_services_say(net: &Net, flavor: Flavor) {
     let mut plane = start(iptables(net, flavor), &[web(&PODS), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
 
     let answers = net.ask("pod1", "10.96.0.10:80", 40);
-    // A pod that reaches itself sees the node; the other pod sees the pod.
+    // A pod that reaches itself sees the node's address; the other pod sees the client's.
     assert_eq!(who(&answers), ["pod1 10.244.1.1", "pod2 10.244.1.2"], "{answers:?}");
-    assert!(answers.values().all(|count| (5..=35).contains(count)), "balanced: {answers:?}");
+    assert!(answers.values().all(|count| (5..=35).contains(count)), "unevenly balanced: {answers:?}");
     assert_eq!(
         who(&net.ask("out", "10.96.0.10:80", 20)),
         ["pod1 10.244.1.1", "pod2 10.244.2.1"],
-        "from outside: masqueraded"
+        "external clients must be masqueraded"
     );
     assert_eq!(net.ask("node", "10.96.0.10:80", 20).len(), 2, "from the node itself");
-    assert_eq!(who(&net.ask("out", "192.0.2.1:30080", 20)), ["pod1 10.244.1.1", "pod2 10.244.2.1"], "by the NodePort");
+    assert_eq!(who(&net.ask("out", "192.0.2.1:30080", 20)), ["pod1 10.244.1.1", "pod2 10.244.2.1"], "through the NodePort");
     assert_eq!(who(&net.ask("pod1", "[fd00:96::10]:80", 5)), ["pod2 fd00:244:1::2"], "IPv6");
 
     for from in ["pod1", "node", "out"] {
@@ -98,14 +98,14 @@ fn packets_go_where_the_services_say(net: &Net, flavor: Flavor) {
         assert!(begun.elapsed() < Duration::from_secs(1));
     }
 
-    // An endpoint goes: at once nobody is sent there, and no connection fails.
+    // A removed endpoint immediately gets no new connections, and none fails.
     plane.step(&[web(&PODS[1..]), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
     assert_eq!(who(&net.ask("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"]);
     plane.step(&[web(&[]), dns(&PODS), closed(), six(&["fd00:244:2::2"])]);
     assert_eq!(who(&net.ask("pod1", "10.96.0.10:80", 2)), ["refused"]);
     assert_eq!(who(&net.ask("out", "192.0.2.1:30080", 2)), ["refused"]);
 
-    // Affinity keeps a client where it was.
+    // Session affinity keeps a client on one endpoint.
     let (sticky, endpoints) = web(&PODS);
     plane.step(&[
         (ServiceItem { affinity_seconds: 60, ..sticky }, endpoints),
@@ -113,14 +113,14 @@ fn packets_go_where_the_services_say(net: &Net, flavor: Flavor) {
         closed(),
         six(&["fd00:244:2::2"]),
     ]);
-    assert_eq!(net.ask("out", "10.96.0.10:80", 15).len(), 1, "one client, one endpoint");
+    assert_eq!(net.ask("out", "10.96.0.10:80", 15).len(), 1, "a client with affinity must reach only one endpoint");
     plane.step(&[web(&PODS), dns(&PODS), six(&["fd00:244:2::2"])]);
     assert_eq!(net.ask("out", "10.96.0.10:80", 40).len(), 2);
 
     udp_follows(net, &mut plane);
 }
 
-/// One socket, one flow: it must move on when its endpoint goes.
+/// Checks that a UDP flow moves to another endpoint when its endpoint is removed.
 fn udp_follows(net: &Net, plane: &mut Plane) {
     let socket = net.inside("pod1", || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
@@ -135,16 +135,16 @@ fn udp_follows(net: &Net, plane: &mut Plane) {
     };
     let first = ask().unwrap();
     for _ in 0..5 {
-        assert_eq!(ask().unwrap(), first, "a flow stays");
+        assert_eq!(ask().unwrap(), first, "a flow must stay on its endpoint");
     }
     let (gone, left) = if first == "pod1" { (PODS[0], PODS[1]) } else { (PODS[1], PODS[0]) };
     plane.step(&[web(&PODS), dns(&[left]), six(&["fd00:244:2::2"])]);
     net.wait_for_conntrack_cleanup(&socket);
-    assert_ne!(ask().unwrap(), first, "its endpoint {gone} is gone");
+    assert_ne!(ask().unwrap(), first, "the flow must leave the removed endpoint {gone}");
     plane.step(&[web(&PODS), dns(&[]), six(&["fd00:244:2::2"])]);
-    soon("nobody serves", &ask, Result::is_err).unwrap_err();
+    soon("requests fail without endpoints", &ask, Result::is_err).unwrap_err();
     plane.step(&[web(&PODS), dns(&[gone]), six(&["fd00:244:2::2"])]);
-    // The refusal above may still be pending on the socket.
+    // The ICMP error from above may still be pending on the socket.
     let again = ask().or_else(|_| ask()).unwrap();
     assert_eq!(again, first);
 }
@@ -165,7 +165,7 @@ fn drift_is_repaired_and_a_restart_is_a_diff(net: &Net, (flavor, name): (Flavor,
         sh(&format!("ip netns exec {node} iptables-{name} {harm}"));
         let observed = plane.kernel.observe().unwrap();
         let ops = diff(&observed, &plane.desired, Style::Edit);
-        assert!(!ops.is_empty(), "{harm} is seen");
+        assert!(!ops.is_empty(), "drift not detected: {harm}");
         plane.kernel.execute(&ops).unwrap();
         plane.holds();
     }
@@ -175,7 +175,7 @@ fn drift_is_repaired_and_a_restart_is_a_diff(net: &Net, (flavor, name): (Flavor,
         lines
     };
     assert_eq!(sorted(&dump(net, name)), sorted(&before));
-    // A wrong edit is refused as a whole, and nothing of it stays.
+    // A batch with an invalid operation is rejected, and the error names the operation.
     let wrong = Op::Delete {
         space: Space::new(Family::V4, Table::Nat),
         chain: "KUBE-SERVICES".into(),
@@ -183,7 +183,7 @@ fn drift_is_repaired_and_a_restart_is_a_diff(net: &Net, (flavor, name): (Flavor,
     };
     let said = plane.kernel.execute(&[wrong]).unwrap_err().to_string();
     assert!(said.contains("-D KUBE-SERVICES"), "{said}");
-    // A restart with the same view, and then with a changed one, rewrites nothing that is right.
+    // After a restart, a changed view rewrites only the rules that differ.
     let again = start(iptables(net, flavor), &services);
     let ops = diff(
         &again.kernel.observe().unwrap(),
@@ -220,7 +220,7 @@ fn cleanup_removes_ours_alone(net: &Net, (flavor, name): (Flavor, &str)) {
         assert_eq!(dump(net, name), before);
     }
     fairlead_agent::clean(&kernel, &names).unwrap();
-    // IPv6 comes and goes with the services that need it.
+    // IPv6 rules exist only while a Service needs them.
     start(iptables(net, flavor), &[web(&PODS), six(&["fd00:244:2::2"])]);
     start(iptables(net, flavor), &[web(&PODS)]);
     assert!(!dump(net, name).contains("ip6tables nat"));
@@ -228,9 +228,10 @@ fn cleanup_removes_ours_alone(net: &Net, (flavor, name): (Flavor, &str)) {
     assert_eq!(dump(net, name), before);
 }
 
-/// The rules went in, and then a later table was refused: nobody would find these flows stale again.
+/// If one table is updated and a later one is rejected, no later diff would identify the stale flows, so they must be
+/// deleted anyway.
 #[test]
-fn flows_are_forgotten_though_another_table_is_refused() {
+fn deletes_stale_flows_when_another_table_is_rejected() {
     let net = Net::build("i");
     let mut plane = start(iptables(&net, Flavor::Nft), &[dns(&PODS[..1])]);
     let socket = net.inside("out", || UdpSocket::bind("0.0.0.0:0").unwrap());
@@ -252,7 +253,7 @@ fn flows_are_forgotten_though_another_table_is_refused() {
     );
     plane.kernel.execute(&ops).unwrap_err();
     net.wait_for_conntrack_cleanup(&socket);
-    assert_eq!(ask().unwrap(), "pod2", "its endpoint is gone");
+    assert_eq!(ask().unwrap(), "pod2", "the flow must leave the removed endpoint");
 }
 
 fn the_contract(net: &Net, flavor: Flavor) {
@@ -265,38 +266,38 @@ fn the_contract(net: &Net, flavor: Flavor) {
 }
 
 #[test]
-fn the_contract_iptables_nft() {
+fn satisfies_contract_nft() {
     the_contract(&Net::build("k"), Flavor::Nft);
 }
 
 #[test]
-fn the_contract_iptables_legacy() {
+fn satisfies_contract_legacy() {
     the_contract(&Net::build("l"), Flavor::Legacy);
 }
 
 #[test]
-fn packets_nft() {
+fn routes_packets_nft() {
     packets_go_where_the_services_say(&Net::build("a"), Flavor::Nft);
 }
 
 #[test]
-fn packets_legacy() {
+fn routes_packets_legacy() {
     packets_go_where_the_services_say(&Net::build("b"), Flavor::Legacy);
 }
 
 #[test]
-fn drift_nft() {
+fn repairs_drift_nft() {
     drift_is_repaired_and_a_restart_is_a_diff(&Net::build("c"), (Flavor::Nft, "nft"));
 }
 
 #[test]
-fn drift_legacy() {
+fn repairs_drift_legacy() {
     drift_is_repaired_and_a_restart_is_a_diff(&Net::build("d"), (Flavor::Legacy, "legacy"));
 }
 
-/// This kernel doesn't tell what others change: it is read every second.
+/// iptables has no change notifications, so the agent polls it every 1.5 s.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_repairs_drift_soon() {
+async fn agent_repairs_drift_by_polling() {
     let net = Net::build("m");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -309,15 +310,16 @@ async fn an_agent_repairs_drift_soon() {
     for harm in ["-t nat -F KUBE-SERVICES", "-t nat -D PREROUTING 1", "-t nat -N KUBE-SEP-AAAAAAAAAAAAAAAA"] {
         sh(&format!("ip netns exec {} iptables {harm}", net.name("node")));
         assert_ne!(dump(&net, "nft"), whole, "{harm}");
-        // A second and a reading, where nothing else runs.
+        // On an idle machine, this takes one polling interval plus one read.
         within(harm, Duration::from_secs(8), || dump(&net, "nft") == whole).await;
     }
     agent.stop().await;
 }
 
-/// A dump leaves out the whole table then. Taken for empty, it would get its jumps again at every look.
+/// `iptables-save` omits a table that contains an nft-only rule. Treating that table as empty would add the jump rules
+/// again on every read.
 #[test]
-fn a_table_that_only_nft_can_read_is_not_taken_for_empty() {
+fn nft_only_table_is_not_treated_as_empty() {
     let net = Net::build("n");
     let nft = |line: &str| sh(&format!("ip netns exec {} nft {line}", net.name("node")));
     let mut plane = start(iptables(&net, Flavor::Nft), &[web(&PODS)]);
@@ -325,17 +327,17 @@ fn a_table_that_only_nft_can_read_is_not_taken_for_empty() {
     let said = plane.kernel.observe().unwrap_err().to_string();
     assert!(said.contains("table nat") && said.contains("--mode nftables"), "{said}");
     plane.change(&[web(&PODS[1..])]);
-    assert_eq!(who(&net.ask("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"], "a change needs no reading");
+    assert_eq!(who(&net.ask("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"], "an incremental update must not need to read the table");
     nft("flush chain ip nat PREROUTING");
     plane.whole();
-    // One without our chains is as good as empty.
+    // An unreadable table without the agent's chains counts as empty.
     fairlead_agent::clean(&iptables(&net, Flavor::Nft), &Names::new("KUBE").unwrap()).unwrap();
     nft("add rule ip nat PREROUTING ct mark 7 accept");
     assert!(plane.kernel.observe().unwrap().chains.values().all(|chains| !chains.contains_key("KUBE-SERVICES")));
 }
 
 #[test]
-fn thousands_of_services_go_in_at_once_and_out_again() {
+fn installs_and_removes_thousands_of_services() {
     let net = Net::build("o");
     let of = |index: u16| {
         let [high, low] = index.to_be_bytes();
@@ -351,17 +353,17 @@ fn thousands_of_services_go_in_at_once_and_out_again() {
 }
 
 #[test]
-fn cleanup_nft() {
+fn cleanup_keeps_foreign_rules_nft() {
     cleanup_removes_ours_alone(&Net::build("e"), (Flavor::Nft, "nft"));
 }
 
 #[test]
-fn cleanup_legacy() {
+fn cleanup_keeps_foreign_rules_legacy() {
     cleanup_removes_ours_alone(&Net::build("f"), (Flavor::Legacy, "legacy"));
 }
 
 #[test]
-fn a_kube_proxy_is_not_disturbed() {
+fn leaves_kube_proxy_rules_untouched() {
     let net = Net::build("g");
     let node = net.name("node");
     for rule in
@@ -374,7 +376,7 @@ fn a_kube_proxy_is_not_disturbed() {
         fairlead_agent::clean(&iptables(&net, Flavor::Nft), &Names::new("KUBE").unwrap()).unwrap_err().to_string();
     assert!(said.contains("kube-proxy") && said.contains("--chain-prefix"), "{said}");
     assert_eq!(dump(&net, "nft"), before);
-    // Beside it, under another prefix.
+    // With another chain prefix, the agent can coexist with kube-proxy.
     let names = Names::new("FLEAD").unwrap();
     let kernel = Iptables::new(names.clone()).in_namespace(Some(net.path("node"))).flavor(Flavor::Nft);
     let desired = compile(&view(&[web(&PODS)]), &NodeFacts { names: names.clone(), ..facts() });
@@ -385,7 +387,7 @@ fn a_kube_proxy_is_not_disturbed() {
 }
 
 #[tokio::test]
-async fn an_agent_programs_and_probes_inside_a_namespace() {
+async fn agent_programs_and_probes_inside_namespace() {
     let net = Net::build("h");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -399,14 +401,14 @@ async fn an_agent_programs_and_probes_inside_a_namespace() {
         ..fairlead_agent::Config::default()
     };
     let cancel = tokio_util::sync::CancellationToken::new();
-    // A failed assertion must end the agent too: its probes' thread would keep the test's runtime.
+    // Stop the agent if an assertion fails; otherwise its probe thread would keep the runtime alive.
     let _guard = cancel.clone().drop_guard();
     let agent = tokio::spawn(fairlead_agent::run(config, cancel.clone()));
     let mut stream = crate::common::server::stream(&mut streams).await;
     assert_eq!(stream.hello.mode, "iptables");
     stream.welcome().await;
     let mut delta = crate::common::full(3, &[web(&PODS)]);
-    // Only from inside the namespace is there a way to the pod.
+    // The pod is reachable only from inside the namespace.
     let check = probed_pod(8080);
     delta.upsert_pods = vec![check];
     stream.delta(delta).await;
@@ -415,7 +417,7 @@ async fn an_agent_programs_and_probes_inside_a_namespace() {
     stream.report("pod1", |pod| pod.ready).await;
     cancel.cancel();
     agent.await.unwrap().unwrap();
-    assert_eq!(net.ask("out", "10.96.0.10:80", 30).len(), 2, "the rules stay");
+    assert_eq!(net.ask("out", "10.96.0.10:80", 30).len(), 2, "the rules must outlive the agent");
 }
 
 fn probed_pod(port: i32) -> Pod {

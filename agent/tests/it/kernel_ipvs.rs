@@ -1,7 +1,8 @@
-//! IPVS of a real kernel, with real packets: in a user-mode kernel, since few hosts' own have it where tests run. Needs
-//! Debian's user-mode-linux, kmod, ipset, ipvsadm, iptables, iproute2 and conntrack; without them it fails and says so.
+//! Tests the IPVS data plane with real packets. The tests run in a User-mode Linux guest, because few test hosts have
+//! IPVS.
 //!
-//! A guest takes seconds to start and is slow, so each test here tells several stories one after the other.
+//! Requires the user-mode-linux, kmod, ipset, ipvsadm, iptables, iproute2 and conntrack packages. The tests fail rather
+//! than skip without them. A guest is slow and takes seconds to boot, so each test runs several scenarios in sequence.
 
 use crate::common::agent::{Agent, Traffic, within};
 use crate::common::net::{Net, PATIENCE, sh};
@@ -40,14 +41,14 @@ fn node(net: &Net, line: &str) -> String {
     sh(&format!("ip netns exec {} {line}", net.name("node")))
 }
 
-/// What this kernel can be said to hold, ours and others', without counters.
+/// Returns the node's IPVS, iptables, route and ipset state as sorted lines, including foreign entries.
 fn dump(net: &Net) -> Vec<String> {
     let programs =
         ["ipvsadm -Sn", "iptables-save", "ip6tables-save", "ip route show table local", "ipset list -o save"];
     let all: String = programs.iter().map(|program| node(net, program)).collect();
     let lines = all.lines().filter(|line| !line.starts_with('#') && !line.starts_with("broadcast"));
     let mut lines: Vec<String> = lines
-        // Random, and what a use leaves.
+        // Strip the random ipset seeds and the packet counters.
         .map(|line| line.split(" initval").next().unwrap().split(" [").next().unwrap().to_owned())
         .filter(|line| !line.starts_with(":") && *line != "COMMIT" && !line.starts_with('*'))
         .collect();
@@ -61,31 +62,32 @@ fn step(text: &str) {
 }
 
 #[test]
-fn the_contract_ipvs() {
+fn satisfies_contract_and_repairs_drift() {
     guest::inside(900, || {
         let net = Net::build("n");
-        step("the settings");
+        step("sysctls");
         the_settings_are_made_and_reported(&net);
-        step("the contract");
+        step("contract");
         let rows = cases::table();
         let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
         let plane = start(&net, &services);
         let (wrong, count) = cases::hold(&net);
         assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
         assert!(count >= 150, "{count}");
-        step("the contract traced through what the kernel lists");
+        step("contract, traced through the observed state");
         let (wrong, count) = crate::common::traced::hold::<IpvsPlane>(&plane.kernel.observe().unwrap());
         assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
         step("another network namespace uses IPVS");
         let alone = plane.kernel.observe().unwrap();
         let facts = NodeFacts { node_ips: Vec::new(), ..cases::node() };
         let _neighbour = Plane::start(Ipvs::new(Some(net.path("pod2"))), facts, &services);
-        assert!(alone == plane.kernel.observe().unwrap(), "/proc/net/ip_vs omits entries then, and netlink does not");
-        step("a restart");
+        assert!(alone == plane.kernel.observe().unwrap(), "another namespace must not affect the observed state (netlink, unlike /proc/net/ip_vs, lists every \
+             entry)");
+        step("restart");
         let before = (plane.kernel.observe().unwrap(), dump(&net));
         drop(plane);
         let plane = start(&net, &services);
-        assert!(before == (plane.kernel.observe().unwrap(), dump(&net)), "an agent's start is a diff");
+        assert!(before == (plane.kernel.observe().unwrap(), dump(&net)), "a restart must not change the kernel");
         step("drift");
         drift_is_named_and_repaired(&net, &plane);
         assert_eq!(dump(&net), before.1);
@@ -143,7 +145,7 @@ fn drift_is_named_and_repaired(net: &Net, plane: &Plane) {
 }
 
 #[test]
-fn what_is_not_ours_stays_ipvs() {
+fn leaves_foreign_state_untouched() {
     guest::inside(900, || {
         let net = Net::build("o");
         for line in [
@@ -161,7 +163,7 @@ fn what_is_not_ours_stays_ipvs() {
         ] {
             node(&net, line);
         }
-        // A table comes to be with its first look.
+        // Listing a table creates it, so do that before taking the baseline.
         node(&net, "iptables -t mangle -S");
         node(&net, "ip6tables -t mangle -S");
         node(&net, "ip6tables -t nat -S");
@@ -169,7 +171,7 @@ fn what_is_not_ours_stays_ipvs() {
         let rows = cases::table();
         let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
         for _ in 0..2 {
-            step("programmed and cleaned up");
+            step("program and clean up");
             let plane = start(&net, &services);
             let now = dump(&net);
             let gone: Vec<_> = before.iter().filter(|line| !now.contains(line)).collect();
@@ -181,7 +183,7 @@ fn what_is_not_ours_stays_ipvs() {
             assert!(!kernel(&net).is_here());
         }
         kernel(&net).clean().unwrap();
-        step("somebody else's virtual server at an address of ours");
+        step("foreign virtual server at a ClusterIP");
         node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
         let services = [
             web(&[1, 2]),
@@ -194,12 +196,12 @@ fn what_is_not_ours_stays_ipvs() {
             let said = plane.execute(&ops).unwrap_err().to_string();
             assert!(said.contains("tcp 10.96.0.10:80 was made by somebody else"), "{said}");
             assert!(node(&net, "ipvsadm -Sn").contains("-A -t 10.96.0.10:80 -s sed\n"));
-            assert_eq!(net.ask("pod1", "10.96.0.20:80", 2).len(), 1, "the other service is served all the same");
+            assert_eq!(net.ask("pod1", "10.96.0.20:80", 2).len(), 1, "the other Service must still be served");
         }
         node(&net, "ipvsadm -D -t 10.96.0.10:80");
         plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit)).unwrap();
         assert_eq!(net.ask("pod1", "10.96.0.10:80", 4).len(), 2);
-        step("somebody else's virtual server that came since the last look");
+        step("foreign virtual server created after the last read");
         plane.clean().unwrap();
         let seen = plane.observe().unwrap();
         node(&net, "ipvsadm -A -t 10.96.0.10:80 -s sed");
@@ -207,9 +209,9 @@ fn what_is_not_ours_stays_ipvs() {
         let said = plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit)).unwrap_err();
         assert!(said.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{said}");
         plane.clean().unwrap();
-        assert_eq!(node(&net, "ipvsadm -Sn").matches("-A -t").count(), 2, "theirs, and the first one of this test");
+        assert_eq!(node(&net, "ipvsadm -Sn").matches("-A -t").count(), 2, "only the two foreign TCP virtual servers must remain");
         node(&net, "ipvsadm -D -t 10.96.0.10:80");
-        step("what the kernel lacks");
+        step("unavailable scheduler");
         let at = Virtual::Address(Protocol::Tcp, "10.96.0.30:80".parse().unwrap());
         let balance = Balance { scheduler: "nosuch".into(), flags: 0, persistence: 0 };
         let said = plane.execute(&[Op::Add { at, balance }]).unwrap_err().to_string();
@@ -226,14 +228,14 @@ fn web(pods: &[u8]) -> (ServiceItem, Vec<Endpoint>) {
 }
 
 #[test]
-fn connections_ipvs() {
+fn balances_and_drains_connections() {
     guest::inside(900, || {
         let net = Net::build("c");
-        step("the source of the node's own traffic");
+        step("source address of the node's own traffic");
         the_node_goes_out_as_itself(&net);
         step("weights");
         shares_are_weights(&net);
-        step("an endpoint that drains");
+        step("draining endpoint");
         a_draining_endpoint_keeps_what_it_has(&net);
         step("UDP");
         udp_follows(&net);
@@ -243,7 +245,8 @@ fn connections_ipvs() {
     });
 }
 
-/// With nobody masqueraded by where he comes from, the route alone gives the source.
+/// Without `local_cidrs`, no client is masqueraded because of its source, so the route alone selects the source
+/// address.
 fn the_node_goes_out_as_itself(net: &Net) {
     let facts = NodeFacts { local_cidrs: Vec::new(), ..cases::node() };
     let mut both = web(&[2]);
@@ -255,7 +258,7 @@ fn the_node_goes_out_as_itself(net: &Net) {
     }
 }
 
-/// Of 100,000 connections; and every scheduler of the kernel serves.
+/// Checks that 100,000 connections are distributed by weight, and that each of the kernel's schedulers serves traffic.
 fn shares_are_weights(net: &Net) {
     crate::common::shares::weights_hold(net, kernel(net));
     let weighted = |scheduler: Option<&str>| {
@@ -299,14 +302,14 @@ fn a_draining_endpoint_keeps_what_it_has(net: &Net) {
     plane.step(&[draining(&[1, 2])]);
     assert!(node(net, "ipvsadm -Sn").contains("-a -t 10.96.0.10:81 -r 10.244.1.2:8081 -m -w 0\n"));
     let answers = net.ask("out", "10.96.0.10:80", 20);
-    assert!(answers.keys().all(|text| text.starts_with("pod2")), "nothing new: {answers:?}");
-    assert_eq!(&echo().unwrap(), b"still", "what it has lives");
-    // Its deadline passed: the connection is cut, not left to hang.
+    assert!(answers.keys().all(|text| text.starts_with("pod2")), "a draining endpoint must get no new connections: {answers:?}");
+    assert_eq!(&echo().unwrap(), b"still", "existing connections must survive draining");
+    // Once the endpoint is removed, the connection must be reset rather than left hanging.
     plane.step(&[web(&[2])]);
     let begun = Instant::now();
     echo().unwrap_err();
-    assert!(begun.elapsed() < PATIENCE, "cut");
-    // The last one drains: nobody new, and the old one stays.
+    assert!(begun.elapsed() < PATIENCE, "the connection must be reset, not time out");
+    // When the last endpoint stops serving, new connections are refused and existing ones continue.
     let mut last = net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap());
     let (item, mut endpoints) = web(&[2]);
     (endpoints[0].ready, endpoints[0].serving) = (false, false);
@@ -317,7 +320,7 @@ fn a_draining_endpoint_keeps_what_it_has(net: &Net) {
     last.read_exact(&mut [0; 5]).unwrap();
 }
 
-/// One socket, one flow: it must move on when its endpoint goes.
+/// Checks that a UDP flow moves to another endpoint when its endpoint is removed.
 fn udp_follows(net: &Net) {
     let mut plane = start(net, &[web(&[1, 2])]);
     let socket = net.inside("pod1", || UdpSocket::bind("0.0.0.0:0").unwrap());
@@ -329,22 +332,22 @@ fn udp_follows(net: &Net) {
         socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
     let first = ask().unwrap();
-    assert_eq!(ask().unwrap(), first, "a flow stays");
+    assert_eq!(ask().unwrap(), first, "a flow must stay on its endpoint");
     let (gone, left) = if first == "pod1" { (1, 2) } else { (2, 1) };
     plane.step(&[web(&[left])]);
-    assert_ne!(ask().unwrap(), first, "its endpoint {gone} is gone");
+    assert_ne!(ask().unwrap(), first, "the flow must leave the removed endpoint {gone}");
     plane.step(&[web(&[])]);
     ask().unwrap_err();
     plane.step(&[web(&[gone])]);
-    // The refusal above may still be pending on the socket.
+    // The ICMP error from above may still be pending on the socket.
     assert_eq!(ask().or_else(|_| ask()).unwrap(), first);
     plane.step(&[]);
     ask().unwrap_err();
 }
 
-/// Real associations, by the kernel's own SCTP.
+/// Checks load balancing of real associations, using the guest kernel's SCTP stack.
 fn sctp_associates(net: &Net) {
-    let socket = || Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::from(132))).expect("module sctp");
+    let socket = || Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::from(132))).expect("the sctp kernel module must be available");
     let address = |text: &str| text.parse::<SocketAddr>().unwrap().into();
     for (pod, ip) in [("pod1", "10.244.1.2:9899"), ("pod2", "10.244.2.2:9899")] {
         let listener = net.inside(pod, socket);
@@ -353,7 +356,7 @@ fn sctp_associates(net: &Net) {
         std::thread::spawn(move || {
             while let Ok((mut peer, _)) = listener.accept() {
                 let _ = peer.write_all(pod.as_bytes());
-                // Read to the client's end, lest the answer be lost with the association.
+                // Wait for the client to close; closing first could discard the response.
                 let _ = peer.read(&mut [0; 16]);
             }
         });
@@ -382,12 +385,12 @@ fn with_runtime(work: impl Future<Output = ()>) {
 }
 
 #[test]
-fn an_agent_ipvs() {
+fn agent_repairs_drift_and_switches_mode() {
     guest::inside(900, || {
         with_runtime(async {
             step("drift");
             drift_is_repaired_within_two_seconds().await;
-            step("a switch");
+            step("mode switch");
             a_switch_loses_no_connection().await;
         });
     });
@@ -397,7 +400,7 @@ async fn drift_is_repaired_within_two_seconds() {
     let net = Net::build("u");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
-    // What this kernel gives where nobody says what to take: it has no nftables.
+    // The guest kernel has no nftables, so automatic mode selects IPVS.
     let agent = Agent::start(&net, (&address, state.path()), Mode::Auto);
     let _guard = agent.cancel.clone().drop_guard();
     let mut stream = crate::common::server::stream(&mut streams).await;
@@ -426,11 +429,11 @@ async fn drift_is_repaired_within_two_seconds() {
         };
         println!("repaired after {took:?}: {harm}");
     }
-    // Starting iptables is slow here, so that its rules are read less often.
+    // Starting iptables is slow in the guest, so the agent reads its rules less often.
     node(&net, "iptables -t nat -F FAIRLEAD-POSTROUTING");
-    within("a rule is repaired", Duration::from_secs(60), || dump(&net) == whole).await;
+    within("the iptables rule is repaired", Duration::from_secs(60), || dump(&net) == whole).await;
     agent.stop().await;
-    assert_eq!(dump(&net), whole, "the rules stay");
+    assert_eq!(dump(&net), whole, "the rules must outlive the agent");
     assert_eq!(net.ask("out", "10.96.0.10:80", 4).len(), 2);
 }
 
@@ -442,7 +445,7 @@ async fn a_switch_loses_no_connection() {
     for (round, mode) in [Mode::Iptables, Mode::Ipvs, Mode::Iptables, Mode::Ipvs].into_iter().enumerate() {
         let (address, mut streams) = crate::common::server::server().await;
         let agent = Agent::start(&net, (&address, state.path()), mode);
-        // A failed assertion must end the agent too: its threads would keep the test's runtime.
+        // Stop the agent if an assertion fails; otherwise its threads would keep the runtime alive.
         let _guard = agent.cancel.clone().drop_guard();
         let mut stream = crate::common::server::stream(&mut streams).await;
         assert_eq!(stream.hello.mode, mode.name());
@@ -451,40 +454,40 @@ async fn a_switch_loses_no_connection() {
         stream.applied().await;
         let through = net.clone();
         let traffic = traffic.get_or_insert_with(|| Traffic::start(through, "10.96.0.10:80"));
-        traffic.phase(format!("{round}, served by {mode}"));
+        traffic.phase(format!("round {round}, switching to {mode}"));
         let chains = || node(&net, "iptables-save").contains("KUBE-SVC");
         if mode == Mode::Ipvs {
-            within("iptables' chains are gone", Duration::from_secs(60), || !chains()).await;
+            within("the iptables chains are removed", Duration::from_secs(60), || !chains()).await;
             kept.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
         } else {
             assert!(chains());
-            // What carries the connection from before stays, and nothing else of a virtual server.
+            // Only the virtual server that carries an existing connection remains.
             let left = if round == 0 { 0 } else { 1 };
             let begun = Instant::now();
             while node(&net, "ipvsadm -Sn").matches("-A ").count() != left {
                 let waited = begun.elapsed();
-                assert!(waited < Duration::from_secs(60), "left in round {round}:\n{}", node(&net, "ipvsadm -Ln"));
+                assert!(waited < Duration::from_secs(60), "unexpected virtual servers in round {round}:\n{}", node(&net, "ipvsadm -Ln"));
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             let takes_new = || node(&net, "ipvsadm -Sn").contains("-w 1\n");
-            within("what is left gets nothing new", Duration::from_secs(10), || !takes_new()).await;
+            within("the remaining virtual server stops accepting new connections", Duration::from_secs(10), || !takes_new()).await;
             if round == 0 {
                 kept.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
             }
         }
-        traffic.phase(format!("{round}, only by {mode}"));
+        traffic.phase(format!("round {round}, {mode} only"));
         tokio::time::sleep(Duration::from_millis(300)).await;
         for one in &mut kept {
             let mut said = [0; 5];
             one.set_read_timeout(Some(PATIENCE)).unwrap();
             one.write_all(b"still").unwrap();
-            one.read_exact(&mut said).unwrap_or_else(|error| panic!("a connection from before {mode} ended: {error}"));
+            one.read_exact(&mut said).unwrap_or_else(|error| panic!("a connection broke after switching to {mode}: {error}"));
             assert_eq!(&said, b"still");
         }
         agent.stop().await;
     }
     traffic.unwrap().end(100);
-    step("back for good");
+    step("final switch to iptables");
     drop(kept);
     let (address, mut streams) = crate::common::server::server().await;
     let agent = Agent::start(&net, (&address, state.path()), Mode::Iptables);
@@ -493,7 +496,7 @@ async fn a_switch_loses_no_connection() {
     stream.welcome().await;
     stream.delta(crate::common::full(9, &[web(&[1, 2])])).await;
     stream.applied().await;
-    within("nothing of IPVS is left", Duration::from_secs(60), || {
+    within("all IPVS state is removed", Duration::from_secs(60), || {
         !dump(&net).iter().any(|line| line.contains("FAIRLEAD-"))
     })
     .await;
@@ -502,9 +505,9 @@ async fn a_switch_loses_no_connection() {
     agent.stop().await;
 }
 
-/// On a host as it is: it has IPVS, or says in one line that it hasn't.
+/// Runs on the host's own kernel: either it has IPVS, or the check fails with a one-line error.
 #[test]
-fn a_host_without_ipvs_says_so() {
+fn missing_ipvs_yields_one_line_error() {
     match Ipvs::new(None).check() {
         Ok(()) => assert!(std::path::Path::new("/proc/net/ip_vs").exists()),
         Err(error) => {

@@ -1,5 +1,7 @@
-//! nftables of the real kernel, in network namespaces, with real packets. Needs root and Debian's nftables, iproute2 and
-//! conntrack; without them it fails and says so, it never skips.
+//! Tests the nftables data plane on a real kernel, with real packets in network namespaces.
+//!
+//! Requires root and the nftables, iptables, iproute2 and conntrack packages. The tests fail rather than skip without
+//! them.
 
 use crate::common::agent::{Agent, Traffic, within};
 use crate::common::cases;
@@ -24,7 +26,7 @@ fn start(net: &Net, services: &Services) -> Plane {
 }
 
 #[test]
-fn the_contract_nftables() {
+fn satisfies_contract() {
     let net = Net::build("n");
     let rows = cases::table();
     let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
@@ -35,7 +37,7 @@ fn the_contract_nftables() {
 }
 
 #[test]
-fn everything_lists_with_nft_nftables() {
+fn ruleset_round_trips_through_nft() {
     let net = Net::build("p");
     let rows = cases::table();
     let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
@@ -46,7 +48,7 @@ fn everything_lists_with_nft_nftables() {
     for mark in ["meta mark", "[invalid", "unknown"] {
         assert!(!listed.contains(mark), "{mark}: {listed}");
     }
-    // And what is listed can be loaded: into another namespace, byte for byte.
+    // Loading the listing into another namespace must reproduce it byte for byte.
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), &listed).unwrap();
     let other = net.name("pod1");
@@ -56,7 +58,7 @@ fn everything_lists_with_nft_nftables() {
 }
 
 #[test]
-fn a_restart_changes_nothing_nftables() {
+fn restart_changes_nothing() {
     let net = Net::build("q");
     let rows = cases::table();
     let services: Vec<_> = rows.iter().map(|row| (row.item.clone(), row.endpoints.clone())).collect();
@@ -64,20 +66,20 @@ fn a_restart_changes_nothing_nftables() {
     let before = plane.kernel.observe().unwrap();
     drop(plane);
     let plane = start(&net, &services);
-    assert!(before == plane.kernel.observe().unwrap(), "an agent's start is a diff");
+    assert!(before == plane.kernel.observe().unwrap(), "a restart must not change the kernel");
 }
 
-/// Else an agent's restart would be refused, or, in mode auto, change the data plane.
+/// Otherwise a restarted agent would fail to start or, in automatic mode, switch to another data plane.
 #[test]
-fn a_table_that_is_there_is_no_reason_against_nftables() {
+fn support_check_passes_with_existing_table() {
     let net = Net::build("y");
     let udp = service("dns", "10.96.0.53", &["53/UDP"]);
     let plane = start(&net, &[(udp, vec![endpoint("10.244.1.2", "node1", &["53/UDP"])])]);
     let listed = || sh(&format!("ip netns exec {} nft list ruleset", net.name("node")));
     let before = listed();
-    assert!(before.contains("pick-udp-"), "its first class is another one than a check's: {before}");
+    assert!(before.contains("pick-udp-"), "the table's first class must differ from the one that the check uses: {before}");
     Nftables::new(Some(net.path("node"))).check().unwrap();
-    assert_eq!(listed(), before, "a check changes nothing");
+    assert_eq!(listed(), before, "the check must not change the ruleset");
     drop(plane);
 }
 
@@ -88,15 +90,17 @@ fn web(pods: &[u8]) -> (ServiceItem, Vec<Endpoint>) {
     (service("web", "10.96.0.10", &["http:80/TCP", "echo:81/TCP", "dns:53/UDP"]), endpoints.collect())
 }
 
-/// A packet reads the endpoint count before a commit and the slot after it: it must still find an endpoint.
+/// A packet that reads the endpoint count before a commit and the slot after it must still find an endpoint.
+///
+/// .config/nextest.toml matches this test's name to run it alone.
 #[test]
-fn no_first_packet_is_lost_while_slots_come_and_go_nftables() {
+fn no_first_packet_is_lost_while_endpoints_change() {
     const PACKETS: u32 = 1_000_000;
     let net = Net::build("s");
     let mut plane = start(&net, &[web(&[1, 2])]);
     let received: Arc<AtomicU32> = Arc::default();
     for pod in ["pod1", "pod2"] {
-        // Beside the pod's answering socket, one that only counts.
+        // Add a socket that only counts packets and does not respond.
         let socket = net.inside(pod, || UdpSocket::bind("0.0.0.0:9053").unwrap());
         nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &(64 << 20)).unwrap();
         let received = received.clone();
@@ -141,12 +145,12 @@ fn no_first_packet_is_lost_while_slots_come_and_go_nftables() {
     assert!(steps > 200, "{steps} changes");
 }
 
-/// Each from a source of its own: as many flows as packets.
+/// Sends `count` datagrams, each from a new socket so that it starts a new flow. Returns the number sent.
 fn first_packets(count: u32) -> u32 {
     let mut sent = 0;
     let to: SocketAddr = "10.96.0.77:953".parse().unwrap();
     while sent < count {
-        // Few at once: what a queue drops would look like a lost packet.
+        // Send small batches, because a queue overflow would look like a lost packet.
         let sockets: Vec<UdpSocket> = (0..100).map(|_| UdpSocket::bind("0.0.0.0:0").unwrap()).collect();
         for socket in &sockets {
             if socket.send_to(b"!", to).is_ok() {
@@ -158,7 +162,7 @@ fn first_packets(count: u32) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn drift_is_repaired_within_two_seconds_nftables() {
+async fn agent_repairs_drift_within_two_seconds() {
     let net = Net::build("u");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -171,7 +175,7 @@ async fn drift_is_repaired_within_two_seconds_nftables() {
     let node = net.name("node");
     let list = || sh(&format!("ip netns exec {node} nft list table ip fairlead"));
     let whole = list();
-    // There may be no table at all.
+    // Unlike `list_table`, this tolerates a missing table.
     let listed = || {
         let arguments = ["netns", "exec", &node, "nft", "list", "table", "ip", "fairlead"];
         let output = std::process::Command::new("ip").args(arguments).output().unwrap();
@@ -192,10 +196,10 @@ async fn drift_is_repaired_within_two_seconds_nftables() {
     }
     assert_eq!(net.ask("out", "10.96.0.10:80", 20).len(), 2);
     agent.stop().await;
-    assert_eq!(sorted(&list()), sorted(&whole), "the rules stay");
+    assert_eq!(sorted(&list()), sorted(&whole), "the rules must outlive the agent");
 }
 
-/// The order of elements in a hash is its own.
+/// Splits an `nft` listing into sorted entries, because hash sets list their elements in arbitrary order.
 fn sorted(listed: &str) -> Vec<String> {
     let mut words: Vec<String> = listed
         .split([',', '\n'])
@@ -206,7 +210,7 @@ fn sorted(listed: &str) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_between_iptables_and_nftables_loses_no_connection() {
+async fn switching_between_iptables_and_nftables_loses_no_connection() {
     let net = Arc::new(Net::build("v"));
     let state = tempfile::tempdir().unwrap();
     let mut traffic: Option<Traffic> = None;
@@ -220,18 +224,18 @@ async fn a_switch_between_iptables_and_nftables_loses_no_connection() {
         stream.applied().await;
         let through = net.clone();
         let traffic = traffic.get_or_insert_with(|| Traffic::start(through, "10.96.0.10:80"));
-        traffic.phase(format!("{round}, served by {mode}"));
+        traffic.phase(format!("round {round}, switching to {mode}"));
         kept.get_or_insert_with(|| net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
         let (tables, chains) = (
             || sh(&format!("ip netns exec {} nft list tables", net.name("node"))).contains("fairlead"),
             || sh(&format!("ip netns exec {} iptables-save", net.name("node"))).contains("KUBE-SVC"),
         );
         let nftables = matches!(mode, Mode::Nftables | Mode::Auto);
-        within("only the new mode's rules are there", Duration::from_secs(3), || {
+        within("only the new mode's rules remain", Duration::from_secs(3), || {
             (tables(), chains()) == (nftables, !nftables)
         })
         .await;
-        traffic.phase(format!("{round}, only by {mode}"));
+        traffic.phase(format!("round {round}, {mode} only"));
         tokio::time::sleep(Duration::from_millis(300)).await;
         agent.stop().await;
     }
@@ -240,13 +244,13 @@ async fn a_switch_between_iptables_and_nftables_loses_no_connection() {
     kept.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
     kept.write_all(b"still").unwrap();
     let mut said = [0; 5];
-    kept.read_exact(&mut said).expect("the connection from before the first switch goes on");
+    kept.read_exact(&mut said).expect("the connection must survive every mode switch");
     assert_eq!(&said, b"still");
 }
 
-/// Another version's table can't be changed in place; it is made again without a moment in which it is empty.
+/// A table from another version cannot be updated in place. It must be recreated without ever being empty.
 #[test]
-fn a_table_of_another_version_is_replaced_without_a_gap_nftables() {
+fn replaces_incompatible_table_without_interrupting_traffic() {
     let net = Arc::new(Net::build("x"));
     let many: Vec<_> = std::iter::once(web(&[1, 2]))
         .chain((0..2_000).map(|index| {
@@ -271,9 +275,10 @@ fn a_table_of_another_version_is_replaced_without_a_gap_nftables() {
     assert!(before == plane.kernel.observe().unwrap());
 }
 
-/// The elements went in, and then a later part was refused: nobody would find these flows stale again.
+/// If the elements are updated and a later part of the batch is rejected, no later diff would identify the stale flows,
+/// so they must be deleted anyway.
 #[test]
-fn flows_are_forgotten_though_a_later_part_is_refused_nftables() {
+fn deletes_stale_flows_when_later_op_is_rejected() {
     let net = Net::build("w");
     let mut plane = start(&net, &[web(&[1])]);
     let socket = net.inside("out", || UdpSocket::bind("0.0.0.0:0").unwrap());
@@ -288,5 +293,5 @@ fn flows_are_forgotten_though_a_later_part_is_refused_nftables() {
     ops.push(Op::DropChain { family: Family::V4, name: "not-there".into() });
     plane.kernel.execute(&ops).unwrap_err();
     net.wait_for_conntrack_cleanup(&socket);
-    assert_eq!(ask().unwrap(), "pod2", "its endpoint is gone");
+    assert_eq!(ask().unwrap(), "pod2", "the flow must leave the removed endpoint");
 }

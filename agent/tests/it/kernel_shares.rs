@@ -1,5 +1,8 @@
-//! Who gets how much, in real kernels with real packets: weights, slow start, Maglev, and the health checks of load
-//! balancers. Needs root and Debian's nftables, iptables and iproute2; without them it fails and says so.
+//! Tests traffic distribution on a real kernel: weights, slow start, Maglev, load balancer health checks and endpoint
+//! removal.
+//!
+//! Requires root and the nftables, iptables, iproute2 and conntrack packages. The tests fail rather than skip without
+//! them.
 
 use crate::common::agent::Agent;
 use crate::common::cases;
@@ -18,13 +21,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::{Duration, Instant};
 
 #[test]
-fn weights_are_shares_nftables() {
+fn distributes_by_weight_nftables() {
     let net = Net::build("A");
     weights_hold(&net, Nftables::new(Some(net.path("node"))));
 }
 
 #[test]
-fn weights_are_shares_iptables() {
+fn distributes_by_weight_iptables() {
     let net = Net::build("B");
     let names = cases::node().names;
     weights_hold(&net, Iptables::new(names).in_namespace(Some(net.path("node"))));
@@ -36,20 +39,20 @@ fn hashed(pods: &[usize]) -> (ServiceItem, Vec<Endpoint>) {
     (item, pods.iter().map(|pod| at(*pod, 8_053, 1)).collect())
 }
 
-/// Which pod answers each client.
+/// Returns the pod that responds to each of 50 clients, keyed by the last octet of the client's address.
 fn answers(net: &Net) -> BTreeMap<u8, String> {
     net.inside("out", || {
         let mut answers = BTreeMap::new();
         for client in 10..60 {
             for _ in 0..2 {
-                // Another port each time: another connection.
+                // A new source port makes each request a new flow.
                 let socket = UdpSocket::bind((Ipv4Addr::new(192, 0, 2, client), 0)).unwrap();
                 socket.set_read_timeout(Some(PATIENCE)).unwrap();
                 socket.send_to(b"?", "10.96.0.78:53").unwrap();
                 let mut buffer = [0; 64];
                 let length = socket.recv(&mut buffer).unwrap();
                 let pod = String::from_utf8_lossy(&buffer[..length]).into_owned();
-                assert_eq!(*answers.entry(client).or_insert(pod.clone()), pod, "client {client} stays with its pod");
+                assert_eq!(*answers.entry(client).or_insert(pod.clone()), pod, "client {client} must stay on one pod");
             }
         }
         answers
@@ -57,7 +60,7 @@ fn answers(net: &Net) -> BTreeMap<u8, String> {
 }
 
 #[test]
-fn a_client_finds_its_endpoint_by_maglev_nftables() {
+fn maglev_assigns_clients_consistently_nftables() {
     let net = Net::build("C");
     for client in 10..60 {
         sh(&format!("ip -n {} addr add 192.0.2.{client}/24 dev eth0", net.name("out")));
@@ -66,13 +69,13 @@ fn a_client_finds_its_endpoint_by_maglev_nftables() {
         Programmed::start(Nftables::new(Some(net.path("node"))), cases::node(), &[hashed(&[1, 2])]);
     let first = answers(&net);
     let at_one = first.values().filter(|pod| *pod == "pod1").count();
-    assert!((5..45).contains(&at_one), "both have clients: {at_one} of 50 at pod1");
+    assert!((5..45).contains(&at_one), "both pods must have clients, but pod1 has {at_one} of 50");
     let written = plane.step(&[hashed(&[1])]).len();
     assert!(answers(&net).values().all(|pod| pod == "pod1"));
     plane.step(&[hashed(&[1, 2])]);
-    assert_eq!(answers(&net), first, "each is back where it was");
-    assert!(written < 4_093, "{written}: what stays isn't written");
-    // A restarted agent finds it as it was.
+    assert_eq!(answers(&net), first, "each client must return to its original pod");
+    assert!(written < 4_093, "{written} operations; unchanged slots must not be rewritten");
+    // A restart must not change the kernel.
     let before = plane.kernel.observe().unwrap();
     let again: Programmed<NftablesPlane> =
         Programmed::start(Nftables::new(Some(net.path("node"))), cases::node(), &[hashed(&[1, 2])]);
@@ -82,7 +85,7 @@ fn a_client_finds_its_endpoint_by_maglev_nftables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_endpoint_starts_slowly_nftables() {
+async fn slow_start_ramps_up_new_endpoint_nftables() {
     let net = Net::build("D");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -109,39 +112,39 @@ async fn a_new_endpoint_starts_slowly_nftables() {
     stream.delta(crate::common::full(4, &[slow(&[1, 2])])).await;
     assert_eq!(stream.applied().await, 4);
     let mut seen = vec![slots()];
-    assert_eq!(seen, [(10, 1)], "a tenth at first");
+    assert_eq!(seen, [(10, 1)], "the new endpoint must start at a tenth of its weight");
     let mut before = (10, 1);
     while seen.last() != Some(&(1, 1)) {
         assert!(begun.elapsed() < Duration::from_secs(15), "{seen:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
         let now = slots();
-        // A change takes two transactions: what only one listing saw may lie between them.
+        // An update takes two transactions, so a state that only one listing shows may be an intermediate one.
         if now == std::mem::replace(&mut before, now) && seen.last() != Some(&now) {
             seen.push(now);
         }
     }
     let took = begun.elapsed();
     assert!(took > Duration::from_secs(4), "{took:?}: {seen:?}");
-    let share = |(one, two): &(usize, usize)| (two * 1_000) / one;
-    assert!(seen.windows(2).all(|two| share(&two[0]) < share(&two[1])), "it only grows: {seen:?}");
-    assert!(seen.len() >= 6, "in steps: {seen:?}");
+    let share = |(old_slots, new_slots): &(usize, usize)| (new_slots * 1_000) / old_slots;
+    assert!(seen.windows(2).all(|pair| share(&pair[0]) < share(&pair[1])), "the share must only grow: {seen:?}");
+    assert!(seen.len() >= 6, "the share must grow gradually: {seen:?}");
     agent.stop().await;
 }
 
-/// Body of the answer that has this status and weight; others are asked again for a while.
+/// Polls a health check port until it returns the expected status and weight, then returns the body.
 fn health(net: &Net, to: &str, wanted: (u16, &str)) -> String {
     let deadline = Instant::now() + PATIENCE;
     loop {
         let last = ask_health(net, to);
         match &last {
             Some((status, weight, body)) if (*status, weight.as_str()) == wanted => return body.clone(),
-            _ => assert!(Instant::now() < deadline, "{to}: {wanted:?} is expected, {last:?} is answered"),
+            _ => assert!(Instant::now() < deadline, "{to}: expected {wanted:?}, got {last:?}"),
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Status, weight header and body; `None`: nobody listens.
+/// Returns the status, weight header and body of a health check, or `None` if the connection fails.
 fn ask_health(net: &Net, to: &str) -> Option<(u16, String, String)> {
     let to: SocketAddr = to.parse().unwrap();
     let text = net.inside("out", || {
@@ -159,7 +162,7 @@ fn ask_health(net: &Net, to: &str) -> Option<(u16, String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn load_balancers_learn_who_has_endpoints_nftables() {
+async fn health_check_node_port_reports_local_endpoints_nftables() {
     let net = Net::build("E");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -190,14 +193,14 @@ async fn load_balancers_learn_who_has_endpoints_nftables() {
     let closed = || net.ask("out", "192.0.2.1:32100", 1).contains_key("refused");
     let deadline = Instant::now() + PATIENCE;
     while !closed() {
-        assert!(Instant::now() < deadline, "a port that nobody asks for any more is closed");
+        assert!(Instant::now() < deadline, "the old health check port must be closed");
     }
     health(&net, "192.0.2.1:32101", (200, "1"));
     agent.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_released_endpoint_keeps_its_connections_and_a_dead_one_does_not_nftables() {
+async fn removed_endpoint_keeps_connections_only_if_alive_nftables() {
     let net = Net::build("F");
     let (address, mut streams) = crate::common::server::server().await;
     let state = tempfile::tempdir().unwrap();
@@ -205,8 +208,8 @@ async fn a_released_endpoint_keeps_its_connections_and_a_dead_one_does_not_nftab
     let mut stream = crate::common::server::stream(&mut streams).await;
     stream.welcome().await;
     let echo = |pod: usize| {
-        let one = endpoint(&format!("10.244.{pod}.2"), &format!("node{pod}"), &["echo:8081/TCP"]);
-        Endpoint { pod_name: format!("pod{pod}"), ..one }
+        let base = endpoint(&format!("10.244.{pod}.2"), &format!("node{pod}"), &["echo:8081/TCP"]);
+        Endpoint { pod_name: format!("pod{pod}"), ..base }
     };
     let both = vec![echo(1), echo(2)];
     stream.delta(crate::common::full(3, &[(service("echo", "10.96.0.81", &["echo:81/TCP"]), both)])).await;
@@ -226,7 +229,7 @@ async fn a_released_endpoint_keeps_its_connections_and_a_dead_one_does_not_nftab
         stream.write_all(b"!").is_ok() && stream.read_exact(&mut buffer).is_ok()
     };
     assert!(connections.values_mut().all(goes_on));
-    // The first is taken out by its labels, the second dies.
+    // pod1 stops matching the selector but keeps running; pod2 dies.
     let gone =
         |pod: usize, alive| EndpointRef { address: format!("10.244.{pod}.2"), pod_name: format!("pod{pod}"), alive };
     let endpoints = crate::common::changed("echo", &[gone(1, true), gone(2, false)], &[]);
@@ -234,9 +237,9 @@ async fn a_released_endpoint_keeps_its_connections_and_a_dead_one_does_not_nftab
     assert_eq!(stream.applied().await, 4);
     let deadline = Instant::now() + PATIENCE;
     while goes_on(connections.get_mut(&2).unwrap()) {
-        assert!(Instant::now() < deadline, "a connection to a dead pod is cut");
+        assert!(Instant::now() < deadline, "the connection to the dead pod must be reset");
     }
-    assert!(goes_on(connections.get_mut(&1).unwrap()), "one to a pod that goes on isn't");
-    assert_eq!(net.ask("out", "10.96.0.81:81", 1).into_keys().collect::<Vec<_>>(), ["refused"], "nothing new");
+    assert!(goes_on(connections.get_mut(&1).unwrap()), "the connection to the running pod must stay open");
+    assert_eq!(net.ask("out", "10.96.0.81:81", 1).into_keys().collect::<Vec<_>>(), ["refused"], "removed endpoints must get no new connections");
     agent.stop().await;
 }

@@ -1,5 +1,7 @@
-//! Packets traced through what real kernels hold, beside the packets themselves: the whole contract, and an agent that is
-//! asked while somebody else breaks its rules. Needs root, and what the other kernel tests need.
+//! Checks packet traces of real kernel state against the data plane contract and against real packets, including while
+//! another program modifies the agent's rules.
+//!
+//! Has the same requirements as the other kernel tests, including root.
 
 use crate::common::cases::node;
 use crate::common::net::{Net, PATIENCE, sh};
@@ -19,7 +21,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// One kernel object writes, another reads: nothing is known but what the kernel lists.
+/// Programs the contract's Services with `writer` and traces the state that `reader` observes. Separate handles ensure
+/// that the trace uses only what the kernel lists.
 fn the_contract<P: Plane>(writer: impl Kernel<P> + 'static, reader: &dyn Kernel<P>) {
     let _plane = Programmed::start(writer, node(), &traced::services());
     let (wrong, count) = traced::hold::<P>(&reader.observe().unwrap());
@@ -28,14 +31,14 @@ fn the_contract<P: Plane>(writer: impl Kernel<P> + 'static, reader: &dyn Kernel<
 }
 
 #[test]
-fn the_contract_traced_through_the_kernels_nftables() {
+fn traced_nftables_state_satisfies_contract() {
     let net = Net::build("ta");
     let kernel = || Nftables::new(Some(net.path("node")));
     the_contract(kernel(), &kernel());
 }
 
 #[test]
-fn the_contract_traced_through_the_kernels_iptables() {
+fn traced_iptables_state_satisfies_contract() {
     for (tag, flavor) in [("tb", Flavor::Nft), ("tc", Flavor::Legacy)] {
         let net = Net::build(tag);
         let kernel = || Iptables::new(Names::new("KUBE").unwrap()).in_namespace(Some(net.path("node"))).flavor(flavor);
@@ -43,9 +46,10 @@ fn the_contract_traced_through_the_kernels_iptables() {
     }
 }
 
-/// A Maglev table is drawn from by a hash of the source: where it leads is certain, and the packets must go there.
+/// Maglev selects a slot by hashing the source address, so the trace has a single outcome, which real packets must
+/// match.
 #[test]
-fn a_hash_is_the_kernels_own() {
+fn traced_maglev_hash_matches_kernel() {
     const SERVICE: &str = "10.96.0.20:80";
     let net = Net::build("tg");
     let (mut item, endpoints) = web(&[1, 2]);
@@ -72,10 +76,10 @@ fn a_hash_is_the_kernels_own() {
         assert!(seen.len() == 1 && seen.keys().all(|answer| answer.starts_with(pod)), "{source}: {pod}, {seen:?}");
         pods.insert(pod);
     }
-    assert_eq!(pods.len(), 2, "both are met");
+    assert_eq!(pods.len(), 2, "both pods must be reached");
 }
 
-/// An agent in a namespace, and the test at the server's end of its stream.
+/// An agent in a network namespace, and the server side of its sync stream.
 struct Rig {
     net: Net,
     stream: Stream,
@@ -117,7 +121,8 @@ impl Rig {
         }
     }
 
-    /// Ends of a packet from outside: from our intent, and from what the kernel holds.
+    /// Traces a packet from the external client. Returns its outcomes under the desired rules and under the observed
+    /// rules.
     async fn trace(&mut self, address: &str) -> [Vec<String>; 2] {
         let trace =
             TraceQuery { source: "192.0.2.2".into(), destination: address.into(), port: 80, protocol: "TCP".into() };
@@ -162,7 +167,7 @@ fn closed() -> (ServiceItem, Vec<Endpoint>) {
     (service("closed", "10.96.0.12", &["http:80/TCP"]), vec![])
 }
 
-/// The trace says what a real packet then does; a break shows in the trace, in the difference and in a report.
+/// Checks that traces match real packets, and that drift shows up in both the trace and the diff.
 async fn says_what_packets_do_and_what_is_broken(tag: &str, mode: Mode, harm: &str) {
     let mut rig = Rig::start(tag, mode).await;
     for (address, ends, answers) in [
@@ -182,13 +187,13 @@ async fn says_what_packets_do_and_what_is_broken(tag: &str, mode: Mode, harm: &s
     }
     assert_eq!(rig.differences().await, 0);
 
-    // The agent repairs it soon: harm is done until an answer shows it.
+    // The agent repairs drift quickly, so tamper repeatedly until the queries observe it.
     let begun = Instant::now();
     let node = rig.net.name("node");
     loop {
         sh(&format!("ip netns exec {node} {harm}"));
         let [intent, kernel] = rig.trace("10.96.0.11").await;
-        assert_eq!(intent, ["reaches 10.244.2.2:8080 masqueraded 100"], "intent is not what the kernel holds");
+        assert_eq!(intent, ["reaches 10.244.2.2:8080 masqueraded 100"], "drift must not affect the trace of the desired rules");
         sh(&format!("ip netns exec {node} {harm}"));
         let differences = rig.differences().await;
         if kernel != intent && differences > 0 {
@@ -200,17 +205,17 @@ async fn says_what_packets_do_and_what_is_broken(tag: &str, mode: Mode, harm: &s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agent_says_what_packets_do_nftables() {
+async fn agent_traces_match_packets_nftables() {
     says_what_packets_do_and_what_is_broken("td", Mode::Nftables, "nft flush map ip fairlead frontends").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_agent_says_what_packets_do_iptables() {
+async fn agent_traces_match_packets_iptables() {
     says_what_packets_do_and_what_is_broken("te", Mode::Iptables, "iptables -t nat -F KUBE-SERVICES").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn repaired_drift_is_reported_with_its_name() {
+async fn reports_repaired_drift_by_name() {
     let mut rig = Rig::start("tf", Mode::Nftables).await;
     let node = rig.net.name("node");
     sh(&format!("ip netns exec {node} nft flush map ip fairlead frontends"));
@@ -221,10 +226,10 @@ async fn repaired_drift_is_reported_with_its_name() {
             }
         }
     });
-    let report = report.await.expect("in time");
+    let report = report.await.expect("timed out waiting for a drift report");
     assert_eq!(report.count, 2, "{report:?}");
     assert!(report.names.iter().any(|name| name.contains("frontends: 10.96.0.11 . tcp . 80")), "{report:?}");
     let [intent, kernel] = rig.trace("10.96.0.11").await;
-    assert_eq!(intent, kernel, "it is repaired");
+    assert_eq!(intent, kernel, "the drift must be repaired");
     rig.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Laws of compile, diff and step, over random views and random sequences of them.
+//! Property tests of iptables compilation, diffing and incremental updates, over random views and sequences of views.
 
 use crate::common::random::{any_view, between};
 use crate::common::{facts, iptables as compile};
@@ -19,7 +19,8 @@ fn programmed(desired: &Desired) -> Tables {
     tables
 }
 
-/// What is ours, in an order that doesn't matter: entries of shared chains are a set with a tail.
+/// Returns the operations that `tables` still needs to match `desired`. Unlike a direct comparison, this ignores the
+/// order of the per-Service entries in shared chains.
 fn content(tables: &Tables, desired: &Desired) -> Vec<Op> {
     diff(&tables.observed, desired, Style::Edit)
 }
@@ -28,7 +29,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn executing_a_diff_makes_it_empty(from in any_view(), to in any_view(), rewrite in any::<bool>()) {
+    fn applying_diff_converges(from in any_view(), to in any_view(), rewrite in any::<bool>()) {
         let facts = facts("node1");
         let mut tables = programmed(&compile(&from, &facts));
         let desired = compile(&to, &facts);
@@ -36,7 +37,7 @@ proptest! {
         let ops = diff(&tables.observed, &desired, style);
         tables.execute(&ops).unwrap();
         prop_assert_eq!(content(&tables, &desired), vec![]);
-        // And everything there is, is what a fresh kernel would have.
+        // The agent's chains must be the same as in a freshly programmed kernel.
         let fresh = programmed(&desired);
         for space in Space::ALL {
             let chains = |tables: &Tables| tables.observed.chains.get(&space).map(|chains| chains.keys().filter(|chain| facts.names.owns(chain)).cloned().collect::<Vec<_>>()).unwrap_or_default();
@@ -45,7 +46,7 @@ proptest! {
     }
 
     #[test]
-    fn steps_end_where_a_compile_from_scratch_does(views in prop::collection::vec(any_view(), 1..6)) {
+    fn incremental_updates_match_full_compile(views in prop::collection::vec(any_view(), 1..6)) {
         let facts = facts("node1");
         let mut view = NodeView::default();
         let mut desired: Option<Desired> = None;
@@ -76,7 +77,7 @@ proptest! {
     }
 
     #[test]
-    fn drift_is_repaired_and_foreign_rules_are_never_touched(view in any_view(), harm in prop::collection::vec((0..40_usize, 0..4_u8), 1..6)) {
+    fn repairs_drift_without_touching_foreign_rules(view in any_view(), harm in prop::collection::vec((0..40_usize, 0..4_u8), 1..6)) {
         let facts = facts("node1");
         let desired = compile(&view, &facts);
         let mut tables = programmed(&desired);
@@ -110,7 +111,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_written_reads_back_the_same(view in any_view()) {
+    fn rules_round_trip_through_parser(view in any_view()) {
         let facts = facts("node1");
         let desired = compile(&view, &facts);
         for rules in desired.services.values().flat_map(|rules| Family::ALL.map(|family| rules.family(family))) {
@@ -122,7 +123,7 @@ proptest! {
     }
 
     #[test]
-    fn no_name_gets_anything_but_rules_into_the_input(name in ".{0,80}", port in ".{0,20}") {
+    fn names_cannot_inject_restore_commands(name in ".{0,80}", port in ".{0,20}") {
         let item = ServiceItem { name, namespace: "n\n-A INPUT -j DROP".into(), cluster_ips: vec!["10.96.0.1".into()], ports: vec![ServicePort { name: port, port: 80, ..ServicePort::default() }], ..ServiceItem::default() };
         let desired = compile(&crate::common::view(&[(item, vec![])]), &facts("node1"));
         let text = restore::render(&diff(&Tables::default().observed, &desired, Style::Edit), Family::V4);
@@ -133,7 +134,7 @@ proptest! {
 }
 
 #[test]
-fn another_prefix_leaves_the_first_alone() {
+fn chain_prefixes_are_independent() {
     let mine = facts("node1");
     let other = NodeFacts { names: Names::new("FLEAD").unwrap(), ..facts("node1") };
     let view = crate::common::view(&[(
@@ -149,7 +150,7 @@ fn another_prefix_leaves_the_first_alone() {
 }
 
 #[test]
-fn stale_udp_flows_are_forgotten_last_and_exactly() {
+fn deletes_exactly_the_stale_udp_flows_after_rule_changes() {
     let facts = facts("node1");
     let udp = |endpoints: &[&str]| {
         let endpoints =
@@ -174,10 +175,10 @@ fn stale_udp_flows_are_forgotten_last_and_exactly() {
                 .filter_map(|op| if let Op::Forget(flows) = op { Some(flows.to_string()) } else { None })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(flows(&ops), flows(&whole), "a step and a whole diff agree");
+        assert_eq!(flows(&ops), flows(&whole), "the incremental update and the full diff must agree");
         assert!(
             ops.iter().rev().skip_while(|op| matches!(op, Op::Forget(_))).all(|op| !matches!(op, Op::Forget(_))),
-            "last"
+            "conntrack cleanup must come last"
         );
         tables.execute(&ops).unwrap();
         flows(&ops)
@@ -187,12 +188,12 @@ fn stale_udp_flows_are_forgotten_last_and_exactly() {
     assert_eq!(
         forgotten(&udp(&["10.244.0.2"]), &udp(&[])),
         [gone("10.244.0.2:53")],
-        "the last endpoint too (kubernetes#139628)"
+        "removing the last endpoint must delete its flows (kubernetes#139628)"
     );
     assert_eq!(
         forgotten(&udp(&["10.244.0.2"]), &crate::common::view(&[])),
         [gone("10.244.0.2:53")],
-        "and the whole service (kubernetes#141275)"
+        "deleting the Service must delete its flows (kubernetes#141275)"
     );
     assert_eq!(
         forgotten(&udp(&[]), &udp(&["10.244.0.2"])),

@@ -1,5 +1,5 @@
-//! Laws of forgetting, over random views, in every plane: what lives is never cut, what ended is always found, and a reading
-//! of the kernel cuts no more than a step does.
+//! Property tests of conntrack cleanup in the iptables and nftables data planes. Live flows are never deleted, stale
+//! flows are always found, and a diff after a restart deletes no more than an incremental update does.
 
 use crate::common::cases::node;
 use crate::common::random::any_view;
@@ -11,10 +11,13 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-/// What a step forgets, what a reading after a restart forgets, and what that forgets in addition since nobody watched.
+/// The flows that are deleted when one view changes to another.
 struct Forgotten {
+    /// Deleted by an incremental update.
     step: Vec<Flows>,
+    /// Deleted by the diff after an agent restart.
     read: Vec<Flows>,
+    /// Also deleted after a restart, to cover changes that happened while no agent was running.
     strays: Vec<Flows>,
 }
 
@@ -37,22 +40,22 @@ fn forgotten<P: Plane>(
 }
 
 fn iptables(from: &NodeView, to: &NodeView) -> Forgotten {
-    let flows = |op: &iptables::Op| if let iptables::Op::Forget(flows) = op { Some(flows.clone()) } else { None };
+    let flows = |op: &iptables::Op| if let iptables::Op::Forget(stale) = op { Some(stale.clone()) } else { None };
     forgotten::<IptablesPlane>((from, to), iptables::Observed::default(), flows)
 }
 
 fn nftables(from: &NodeView, to: &NodeView) -> Forgotten {
-    let flows = |op: &nftables::Op| if let nftables::Op::Forget(flows) = op { Some(flows.clone()) } else { None };
+    let flows = |op: &nftables::Op| if let nftables::Op::Forget(stale) = op { Some(stale.clone()) } else { None };
     forgotten::<NftablesPlane>((from, to), nftables::Observed::default(), flows)
 }
 
-/// What is behind each frontend of a view.
+/// Returns the endpoints of each frontend in `view`.
 fn behind(view: &NodeView, family: Family) -> Bindings {
     let plans: Vec<_> = view.services.values().flat_map(|service| ports(service, &node(), ("", family))).collect();
     bindings(&plans)
 }
 
-/// Every flow that a view's frontends may have made, each with whether it lives.
+/// Returns every flow that the frontends of `view` may have created, and whether it is still live in `next_view`.
 fn flows(view: &NodeView, now: &NodeView) -> Vec<(Family, Flow, bool)> {
     let mut all = Vec::new();
     for family in Family::ALL {
@@ -89,16 +92,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_lives_is_kept_and_what_ended_is_forgotten(from in any_view(), to in any_view()) {
+    fn deletes_stale_flows_and_keeps_live_ones(from in any_view(), to in any_view()) {
         for found in [iptables(&from, &to), nftables(&from, &to)] {
             for (family, flow, lives) in flows(&from, &to) {
-                prop_assert_eq!(selects(&found.step, family, &flow), !lives, "a step: {:?}", flow);
+                prop_assert_eq!(selects(&found.step, family, &flow), !lives, "incremental update: {:?}", flow);
                 let read = selects(&found.read, family, &flow) || selects(&found.strays, family, &flow);
-                prop_assert!(!(read && lives), "a restart cuts {flow:?}");
-                // Where the frontend is still there, a restart finds all that ended; what ended with its frontend is found
-                // by the rules that were left, which speak of served endpoints alone.
-                let there = behind(&to, family).keys().any(|one| (one.protocol, one.port) == (flow.protocol, flow.destination.port()) && one.address.is_none_or(|ip| ip == flow.destination.ip()));
-                prop_assert!(!there || read != lives, "a restart leaves {flow:?}");
+                prop_assert!(!(read && lives), "a restart deletes the live flow {flow:?}");
+                // If the frontend still exists, a restart finds all its stale flows. Flows of a removed frontend can
+                // only be found from the leftover rules, which list only the serving endpoints.
+                let there = behind(&to, family).keys().any(|frontend| (frontend.protocol, frontend.port) == (flow.protocol, flow.destination.port()) && frontend.address.is_none_or(|ip| ip == flow.destination.ip()));
+                prop_assert!(!there || read != lives, "a restart misses the stale flow {flow:?}");
             }
             let by = |all: &[Flows]| -> BTreeSet<Flows> { all.iter().filter(|one| matches!(one.answered, Answered::By(_))).cloned().collect() };
             prop_assert!(by(&found.read).is_subset(&by(&found.step)));

@@ -1,4 +1,5 @@
-//! Laws of the IPVS plane, over random views and random sequences of them: what a kernel is told, executed by a model.
+//! Property tests of the IPVS data plane. Operations planned from random views are executed by an in-memory kernel
+//! model.
 
 use crate::common::cases::node;
 use crate::common::random::{any_view, between};
@@ -30,7 +31,7 @@ fn programmed(view: &NodeView, facts: &NodeFacts) -> (Objects, Desired) {
     (objects, desired)
 }
 
-/// What others have.
+/// Returns a kernel state with virtual servers that belong to other programs.
 fn foreign() -> Objects {
     let at = |text: &str| Virtual::Address(Protocol::Tcp, text.parse().unwrap());
     Objects { foreign: BTreeSet::from([at("192.0.2.1:777"), at("10.1.1.1:80")]), ..Objects::default() }
@@ -49,7 +50,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn executing_a_diff_makes_it_empty(from in any_view(), to in any_view(), ranges in any::<bool>()) {
+    fn applying_diff_converges(from in any_view(), to in any_view(), ranges in any::<bool>()) {
         let facts = facts(ranges);
         let (mut objects, _) = programmed(&from, &facts);
         let mut desired: Desired = compile(&to, &facts);
@@ -60,7 +61,7 @@ proptest! {
     }
 
     #[test]
-    fn steps_end_where_a_diff_would_and_a_restart_changes_nothing(views in prop::collection::vec(any_view(), 1..6), ranges in any::<bool>()) {
+    fn incremental_updates_converge_and_restart_changes_nothing(views in prop::collection::vec(any_view(), 1..6), ranges in any::<bool>()) {
         let facts = facts(ranges);
         let mut view = views[0].clone();
         let (mut objects, mut desired) = programmed(&view, &facts);
@@ -77,7 +78,7 @@ proptest! {
     }
 
     #[test]
-    fn learning_the_range_leads_to_the_same_rules_as_knowing_it(view in any_view()) {
+    fn late_service_cidrs_yield_same_rules(view in any_view()) {
         let (mut objects, mut desired) = programmed(&view, &facts(false));
         desired.facts = facts(true);
         bring(&mut objects, &desired);
@@ -85,7 +86,7 @@ proptest! {
     }
 
     #[test]
-    fn cleanup_removes_ours_alone(view in any_view()) {
+    fn cleanup_keeps_foreign_objects(view in any_view()) {
         let (mut objects, _) = programmed(&view, &node());
         let ops = cleanup(&objects);
         execute(&mut objects, &ops).unwrap();
@@ -93,11 +94,11 @@ proptest! {
     }
 
     #[test]
-    fn drift_is_repaired(view in any_view(), harm in prop::collection::vec((0..400_usize, 0..7_u8), 1..6)) {
+    fn repairs_drift(view in any_view(), harm in prop::collection::vec((0..400_usize, 0..7_u8), 1..6)) {
         let (mut objects, desired) = programmed(&view, &node());
         let whole = objects.clone();
-        for (at, kind) in harm {
-            tamper(&mut objects, at, kind);
+        for (index, kind) in harm {
+            tamper(&mut objects, index, kind);
         }
         let ops = diff(&objects, &desired);
         prop_assert_eq!(repairs(&ops).is_empty(), objects == whole);
@@ -105,9 +106,9 @@ proptest! {
         prop_assert!(objects == whole, "{:?}", diff(&objects, &desired));
     }
 
-    /// Whatever of a batch was done before a crash: what is ours is still known as ours, and a new start ends right.
+    /// After a crash at any point in a batch, the agent still recognizes its virtual servers, and a restart converges.
     #[test]
-    fn a_crash_in_a_batch_leaves_nothing_unknown(from in any_view(), to in any_view(), share in 0..100_usize) {
+    fn recovers_from_crash_mid_batch(from in any_view(), to in any_view(), share in 0..100_usize) {
         let (mut objects, _) = programmed(&from, &node());
         let mut desired: Desired = compile(&to, &node());
         IpvsPlane::adopt(&mut desired, &objects);
@@ -121,7 +122,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_of_a_user_gets_into_a_rule(name in ".{0,40}", port in ".{0,20}") {
+    fn user_text_never_reaches_rules(name in ".{0,40}", port in ".{0,20}") {
         let mut item = crate::common::service("x", "10.96.0.1", &["80/TCP"]);
         (item.name, item.ports[0].name) = (name, port);
         let rendered = |item: ServiceItem| programmed(&crate::common::view(&[(item, vec![])]), &node()).0.render();
@@ -138,7 +139,7 @@ fn tamper(objects: &mut Objects, at: usize, kind: u8) {
         (2, Some(any)) => objects.servers.get_mut(&any).unwrap().balance.scheduler = "lc".into(),
         (3, _) => {
             let set = *tables.sets.keys().nth(at % tables.sets.len()).unwrap();
-            // Not those that tell whose a virtual server is: a diff of a model doesn't look anew.
+            // Skip the sets that record who owns a virtual server, because the model does not recompute ownership.
             if set == Set::Hairpin {
                 tables.sets.get_mut(&set).unwrap().clear();
             }
@@ -154,10 +155,10 @@ fn tamper(objects: &mut Objects, at: usize, kind: u8) {
     }
 }
 
-/// The promise of the plane: an endpoint that is replaced costs two real servers a virtual one and two elements, however
-/// many services there are.
+/// Replacing an endpoint costs two real server operations per virtual server and two set elements, regardless of the
+/// number of Services.
 #[test]
-fn a_replaced_endpoint_costs_a_few_ops() {
+fn replacing_endpoint_takes_constant_ops() {
     let services = |pods: &[u8]| {
         let item = crate::common::service("web", "10.96.0.10", &["http:80/TCP"]);
         let others = (20..200).map(|number| {
@@ -175,9 +176,9 @@ fn a_replaced_endpoint_costs_a_few_ops() {
     assert!(step.complete);
 }
 
-/// Two services at one frontend: the first by name has it alone, and the other when that one goes.
+/// If two Services share a frontend, the first by name owns it. The other takes over when the first is deleted.
 #[test]
-fn a_frontend_has_one_service() {
+fn first_service_by_name_owns_shared_frontend() {
     let service = |name: &str, ip: &str, pod: &str| {
         let mut item = crate::common::service(name, ip, &["http:80/TCP"]);
         item.external_ips = vec!["198.51.100.9".into()];
@@ -200,9 +201,9 @@ fn a_frontend_has_one_service() {
     }
 }
 
-/// One service gives up in the same step what another takes: it is there afterwards.
+/// An object that one Service releases and another claims in the same update must still exist afterwards.
 #[test]
-fn what_moves_between_services_is_there_afterwards() {
+fn services_can_swap_node_ports_and_endpoints() {
     let service = |name: &str, ip: &str, pod: &str, port: u16| {
         let mut item = crate::common::service(name, ip, &[&format!("http:80:{port}/TCP")]);
         item.r#type = "NodePort".into();
@@ -218,9 +219,9 @@ fn what_moves_between_services_is_there_afterwards() {
     }
 }
 
-/// Schedulers, weights and persistence, as the kernel gets them.
+/// Checks the scheduler, flags, persistence and weights that are programmed for a Service.
 #[test]
-fn a_services_wishes_become_the_virtual_servers() {
+fn maps_service_settings_to_virtual_server() {
     let with = |scheduler: &str, weights: [u32; 2], affinity: u32| {
         let mut item = crate::common::service("web", "10.96.0.10", &["http:80/TCP"]);
         item.affinity_seconds = affinity;
@@ -255,7 +256,7 @@ fn a_services_wishes_become_the_virtual_servers() {
     }
 }
 
-/// A mark stays with its frontend over a restart, and isn't given to another while it is in use.
+/// A frontend keeps its firewall mark across restarts, and a mark in use is never assigned to another frontend.
 #[test]
 fn marks_are_stable_and_unique() {
     let services: Vec<_> = (1..20)
@@ -274,7 +275,7 @@ fn marks_are_stable_and_unique() {
     let (objects, _) = programmed(&crate::common::view(&services), &node());
     let before = marks(&objects);
     assert_eq!(before.values().collect::<BTreeSet<_>>().len(), 19);
-    // Started again with fewer, in another order: none of those that stay moves.
+    // Restart with fewer Services. The remaining ones must keep their marks.
     let mut desired: Desired = compile(&crate::common::view(&services[7..]), &node());
     IpvsPlane::adopt(&mut desired, &objects);
     let mut objects = objects;

@@ -1,4 +1,5 @@
-//! Laws of the nftables plane, over random views and random sequences of them: what a kernel is told, executed by a model.
+//! Property tests of the nftables data plane. Operations planned from random views are executed by an in-memory kernel
+//! model.
 
 use crate::common::cases::node;
 use crate::common::random::{any_view, between};
@@ -16,7 +17,8 @@ use std::sync::Arc;
 
 type Desired = fairlead_agent::plan::Desired<NftablesPlane>;
 
-/// A kernel in memory. It refuses what a kernel refuses, and looks at itself after every transaction.
+/// An in-memory kernel. It panics on operations that a real kernel rejects, and checks invariants after every
+/// transaction.
 #[derive(Clone, Default)]
 struct Model(Observed);
 
@@ -41,16 +43,16 @@ impl Model {
         };
         match op {
             Op::Put { family, set, key, replaces, .. } => {
-                let table = self.0.tables.get(family).expect("a table before its elements");
-                assert!(table.structure.sets.contains_key(&set.name()), "{} before its elements", set.name());
+                let table = self.0.tables.get(family).expect("the table must exist before its elements");
+                assert!(table.structure.sets.contains_key(&set.name()), "set {} must be declared before its elements", set.name());
                 assert_eq!(has(family, *set, key), *replaces, "{op}");
             }
-            Op::Remove { family, set, key } => assert!(has(family, *set, key), "removing what is not there: {op}"),
+            Op::Remove { family, set, key } => assert!(has(family, *set, key), "removing a missing element: {op}"),
             _ => {}
         }
     }
 
-    /// Whatever is referred to is there.
+    /// Asserts that every referenced pool, chain and endpoint slot exists.
     fn is_whole(&self) {
         for (family, table) in &self.0.tables {
             let number =
@@ -65,7 +67,7 @@ impl Model {
                         let word = data.number_at(0).unwrap();
                         assert_eq!(word & POOL_MASK, key.number_at(0).unwrap());
                         let class = u16::try_from(word >> CLASS_SHIFT).unwrap();
-                        let chain = table.structure.picks.get(&class).expect("a class has a chain");
+                        let chain = table.structure.picks.get(&class).expect("every class must have a chain");
                         assert!(table.structure.chains.contains_key(chain), "{chain}");
                         let class = Class::named(chain).unwrap();
                         for slot in 0..class.slots {
@@ -73,7 +75,7 @@ impl Model {
                             let endpoint = table
                                 .elements
                                 .get(&(Set::Endpoints(class.protocol), key))
-                                .expect("every slot has an endpoint");
+                                .expect("every slot must have an endpoint");
                             assert!(endpoint.to_endpoint(*family).is_some());
                         }
                     }
@@ -83,7 +85,7 @@ impl Model {
         }
     }
 
-    /// A packet that read a pool's word before the transaction finds an endpoint after it.
+    /// Asserts that a packet that read a pool's entry before the transaction still finds an endpoint after it.
     fn carries(&self, before: &Observed) {
         let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
         for (family, table) in &before.tables {
@@ -103,7 +105,7 @@ impl Model {
     }
 }
 
-/// As the kernel gets them.
+/// Splits `ops` into the transactions that the kernel receives, in order.
 fn transactions(ops: &[Op]) -> Vec<Vec<Op>> {
     let (mut making, mut first, mut last, mut removing) = (vec![], vec![], vec![], vec![]);
     for op in ops.iter().cloned() {
@@ -114,7 +116,7 @@ fn transactions(ops: &[Op]) -> Vec<Vec<Op>> {
             Op::Put { .. } => first.push(op),
             Op::Remove { set, .. } if set.is_removed_last() => last.push(op),
             Op::Remove { .. } => first.push(op),
-            // A number that goes to another class goes at once.
+            // A class number that is reassigned is replaced by the `Pick` itself.
             Op::Unpick { family, class }
                 if ops.iter().any(
                     |one| matches!(one, Op::Pick { family: of, class: again, .. } if (of, again) == (family, class)),
@@ -140,7 +142,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn rules_are_what_was_packed(view in any_view()) {
+    fn packed_rules_round_trip(view in any_view()) {
         let facts = node();
         for service in view.services.values() {
             let rules = Rules::compile(service, (&facts, "a"), None, &mut Numbers::default());
@@ -149,7 +151,7 @@ proptest! {
     }
 
     #[test]
-    fn executing_a_diff_makes_it_empty(from in any_view(), to in any_view()) {
+    fn applying_diff_converges(from in any_view(), to in any_view()) {
         let facts = node();
         let (mut model, _) = programmed(&from, &facts);
         let mut desired: Desired = compile(&to, &facts);
@@ -159,7 +161,7 @@ proptest! {
     }
 
     #[test]
-    fn steps_end_where_a_diff_would_and_a_restart_changes_nothing(views in prop::collection::vec(any_view(), 1..6)) {
+    fn incremental_updates_converge_and_restart_changes_nothing(views in prop::collection::vec(any_view(), 1..6)) {
         let facts = node();
         let mut view = views[0].clone();
         let (mut model, mut desired) = programmed(&view, &facts);
@@ -169,7 +171,7 @@ proptest! {
             prop_assert!(step.complete);
             model.execute(&step.ops);
             let ops = NftablesPlane::diff(&model.0, &desired, Style::Edit);
-            // Classes that nobody needs any more are swept by the next audit, not by a step.
+            // Unused classes are removed by the next drift check, not by an incremental update.
             prop_assert!(repairs(&ops).iter().all(|op| matches!(op, Op::Unpick { .. } | Op::DropChain { .. } | Op::Undeclare { .. } | Op::Chain { .. })), "{ops:?}");
             let mut again: Desired = compile(next, &facts);
             NftablesPlane::adopt(&mut again, &model.0);
@@ -180,7 +182,7 @@ proptest! {
     }
 
     #[test]
-    fn drift_is_repaired(view in any_view(), harm in prop::collection::vec((0..400_usize, 0..3_u8), 1..6)) {
+    fn repairs_drift(view in any_view(), harm in prop::collection::vec((0..400_usize, 0..3_u8), 1..6)) {
         let (mut model, desired) = programmed(&view, &node());
         let whole = model.clone();
         for (at, kind) in harm {
@@ -197,7 +199,7 @@ proptest! {
     }
 
     #[test]
-    fn no_text_of_a_user_gets_into_a_rule(name in ".{0,40}", port in ".{0,20}") {
+    fn user_text_never_reaches_rules(name in ".{0,40}", port in ".{0,20}") {
         let mut item = crate::common::service("x", "10.96.0.1", &["80/TCP"]);
         (item.name, item.ports[0].name) = (name, port);
         let desired: Desired = compile(&crate::common::view(&[(item, vec![])]), &node());
@@ -207,9 +209,9 @@ proptest! {
     }
 }
 
-/// The promise of the plane: an endpoint that is replaced costs two elements, however many frontends and services.
+/// Replacing an endpoint costs at most four element operations, regardless of the number of frontends and Services.
 #[test]
-fn a_replaced_endpoint_costs_a_few_elements() {
+fn replacing_endpoint_takes_constant_ops() {
     let services = |pods: &[u8]| {
         let mut item = crate::common::service("web", "10.96.0.10", &["http:80:30080/TCP"]);
         item.r#type = "LoadBalancer".into();
@@ -234,9 +236,9 @@ fn a_replaced_endpoint_costs_a_few_elements() {
     assert!(step.complete);
 }
 
-/// Numbers of pools are not given again soon: a packet that read one just before must not find another service's pods.
+/// A packet that read a pool ID just before the pool was removed must not reach another Service's pods.
 #[test]
-fn a_pools_number_is_not_used_again_soon() {
+fn pool_ids_are_not_reused_soon() {
     let view = |ip: &str| {
         crate::common::view(&[(
             crate::common::service("a", ip, &["80/TCP"]),

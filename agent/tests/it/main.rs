@@ -1,4 +1,4 @@
-//! Integration tests of the agent. The `kernel_*` modules send real packets and need root.
+//! Integration tests of the agent. The `kernel_*` modules send real packets and require root.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

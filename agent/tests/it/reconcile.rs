@@ -1,4 +1,4 @@
-//! The loop between view and kernel: coalescing, refusals, drift, and readings overtaken by changes.
+//! Tests the reconcile loop against a fake kernel: coalescing, retries, drift repair, and reads that race with updates.
 
 use crate::common::moody::Moody;
 use crate::common::{changed, endpoint, facts, full, service};
@@ -44,12 +44,12 @@ impl Rig {
     async fn until(&mut self, wanted: impl FnMut(&Progress) -> bool) -> Progress {
         tokio::time::timeout(Duration::from_secs(10), self.progress.wait_for(wanted))
             .await
-            .expect("in time")
+            .expect("timed out waiting for progress")
             .unwrap()
             .clone()
     }
 
-    /// What the kernel would still have to do.
+    /// Returns the operations that the kernel still needs to match the view.
     fn left(&self) -> Vec<Op> {
         let desired = self.shared.look(|view| crate::common::iptables(view, &crate::common::facts("node1")));
         diff(&self.kernel.model.tables().observed, &desired, Style::Edit)
@@ -74,7 +74,7 @@ fn add(from: u64) -> NodeDelta {
 const NEVER: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_kernel_coalesces_and_is_acknowledged_only_when_done() {
+async fn coalesces_updates_and_acknowledges_after_programming() {
     let kernel = Moody::default();
     kernel.execute_ms.store(50, Ordering::Relaxed);
     let mut rig = Rig::start(kernel, NEVER);
@@ -91,19 +91,19 @@ async fn a_slow_kernel_coalesces_and_is_acknowledged_only_when_done() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watchdog_hears_that_the_loop_turns_also_at_long_work_and_nothing_of_one_that_ended() {
+async fn watchdog_sees_idle_or_busy_loop_as_alive_until_it_stops() {
     let kernel = Moody::default();
     kernel.execute_ms.store(1_500, Ordering::Relaxed);
     let mut rig = Rig::start(kernel, NEVER);
     let second = Duration::from_secs(1);
     for _ in 0..3 {
-        assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "at rest, with no view");
+        assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "idle, before the first view");
     }
     rig.give(&first());
-    assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "at work");
+    assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "busy");
     rig.until(|progress| progress.applied == 1).await;
-    assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "at rest again");
-    assert_eq!(rig.kernel.readings.load(Ordering::Relaxed), 1, "asking reads nothing");
+    assert_eq!(tokio::time::timeout(second, rig.standing.turns()).await, Ok(true), "idle after the update");
+    assert_eq!(rig.kernel.readings.load(Ordering::Relaxed), 1, "a liveness check must not read the kernel");
     rig.cancel.cancel();
     let mut ended = rig.progress.clone();
     while ended.changed().await.is_ok() {}
@@ -111,7 +111,7 @@ async fn a_watchdog_hears_that_the_loop_turns_also_at_long_work_and_nothing_of_o
 }
 
 #[tokio::test]
-async fn a_step_writes_only_what_changed() {
+async fn incremental_update_writes_only_changes() {
     let mut rig = Rig::start(Moody::default(), NEVER);
     let many: Vec<_> = (0..200)
         .map(|n| {
@@ -128,7 +128,7 @@ async fn a_step_writes_only_what_changed() {
     rig.give(&add(1));
     rig.until(|progress| progress.applied == 2).await;
     let last = rig.kernel.batches.lock().unwrap().last().unwrap().clone();
-    // The service's chain, its endpoint's, the entry, and the refusal that goes.
+    // The Service chain, the endpoint chain, the dispatch rule, and the removal of the reject rule.
     assert_eq!(last.len(), 4, "{last:#?}");
     rig.give(&add(2));
     rig.until(|progress| progress.applied == 3).await;
@@ -138,7 +138,7 @@ async fn a_step_writes_only_what_changed() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_reported_and_tried_again() {
+async fn reports_and_retries_rejected_batch() {
     let kernel = Moody::default();
     kernel.refuse.store(1, Ordering::Relaxed);
     let mut rig = Rig::start(kernel, NEVER);
@@ -147,7 +147,7 @@ async fn a_refusal_is_reported_and_tried_again() {
     assert_eq!((failed.applied, failed.failed), (0, Some((1, "not now".into()))));
     let done = rig.until(|progress| progress.applied == 1).await;
     assert_eq!(done.failed, None);
-    // A newer view doesn't wait for the retry.
+    // A newer view is applied without waiting for the retry delay.
     rig.kernel.refuse.store(1, Ordering::Relaxed);
     rig.give(&add(1));
     rig.until(|progress| progress.failed.is_some()).await;
@@ -159,7 +159,7 @@ async fn a_refusal_is_reported_and_tried_again() {
 }
 
 #[tokio::test]
-async fn drift_is_repaired_whatever_the_churn() {
+async fn repairs_drift_under_churn() {
     let mut rig = Rig::start(Moody::default(), Duration::from_millis(100));
     rig.give(&first());
     rig.until(|progress| progress.applied == 1).await;
@@ -186,7 +186,7 @@ async fn drift_is_repaired_whatever_the_churn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kernel_that_tells_of_changes_is_read_when_it_does_and_seldom_else() {
+async fn reads_notifying_kernel_on_change_and_rarely_otherwise() {
     let mut rig = Rig::start(Moody { tells: true, ..Moody::default() }, Duration::from_secs(30));
     rig.give(&first());
     rig.until(|progress| progress.applied == 1).await;
@@ -195,16 +195,16 @@ async fn a_kernel_that_tells_of_changes_is_read_when_it_does_and_seldom_else() {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         kernel.readings.swap(0, Ordering::Relaxed)
     };
-    assert_eq!(readings(500).await, 2, "before the rules, and when it is listened to");
-    assert_eq!(readings(500).await, 1, "to be sure");
+    assert_eq!(readings(500).await, 2, "one read before programming and one after subscribing");
+    assert_eq!(readings(500).await, 1, "one periodic read as a safeguard");
     assert!(kernel.notice.lock().unwrap().as_mut().unwrap()(true));
-    assert_eq!(readings(1).await, 1, "told");
+    assert_eq!(readings(1).await, 1, "one read after the notification");
     *kernel.notice.lock().unwrap() = None;
-    assert!((9..=10).contains(&readings(300).await), "as one that never told");
+    assert!((9..=10).contains(&readings(300).await), "polling must resume when notifications stop");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_kernel_that_cant_be_read_is_complained_of_once() {
+async fn logs_unreadable_kernel_once_per_outage() {
     let folder = tempfile::tempdir().unwrap();
     let log = folder.path().join("log");
     let file = Arc::new(std::fs::File::create(&log).unwrap());
@@ -225,7 +225,7 @@ async fn a_kernel_that_cant_be_read_is_complained_of_once() {
 }
 
 #[tokio::test]
-async fn a_reading_overtaken_by_changes_undoes_none_of_them() {
+async fn stale_read_does_not_undo_concurrent_updates() {
     let kernel = Moody::default();
     kernel.observe_ms.store(150, Ordering::Relaxed);
     let mut rig = Rig::start(kernel, Duration::from_millis(50));
@@ -238,13 +238,13 @@ async fn a_reading_overtaken_by_changes_undoes_none_of_them() {
     rig.until(|progress| progress.applied == 51).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(rig.left(), []);
-    // Every batch came from a step; no audit found anything to repair.
+    // Every batch came from an update; no drift check found anything to repair.
     let batches = rig.kernel.batches.lock().unwrap();
     assert_eq!(batches.len(), 51, "{:#?}", batches.last());
 }
 
 #[tokio::test]
-async fn a_lost_view_and_a_stop_leave_the_kernel_as_it_is() {
+async fn lost_view_and_shutdown_leave_kernel_unchanged() {
     let mut rig = Rig::start(Moody::default(), Duration::from_millis(50));
     rig.give(&first());
     rig.give(&add(1));
@@ -260,9 +260,9 @@ async fn a_lost_view_and_a_stop_leave_the_kernel_as_it_is() {
     assert_eq!(rig.kernel.model.tables(), before);
 }
 
-/// A step of a slow start that comes while there is no view waits for one, and burns no processor meanwhile.
+/// A slow-start step that is due while there is no valid view must wait for one without spinning.
 #[tokio::test]
-async fn a_step_without_a_view_waits() {
+async fn slow_start_step_waits_idle_without_view() {
     let mut rig = Rig::start(Moody::default(), NEVER);
     let mut slow = full(1, &[(service("web", "10.96.0.10", &["80/TCP"]), vec![])]);
     slow.upsert_services[0].annotations.insert("fairlead.io/slow-start".into(), "5s".into());
@@ -277,7 +277,7 @@ async fn a_step_without_a_view_waits() {
     };
     let before = used();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert!(used() - before < 500, "{} ms of 2000", used() - before);
+    assert!(used() - before < 500, "used {} ms of CPU time in 2000 ms", used() - before);
     let view = full(4, &[(service("web", "10.96.0.10", &["80/TCP"]), vec![])]);
     rig.give(&view);
     rig.until(|progress| progress.applied == 4).await;

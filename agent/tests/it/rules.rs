@@ -1,5 +1,4 @@
-//! Rule sets: snapshots of what is rendered, and packets traced through the model: "10.96.0.10:80 from node-2 reaches
-//! exactly these".
+//! Tests iptables rule planning, with snapshots of the rendered rules and packet traces through the kernel model.
 
 use crate::common::{endpoint, facts, iptables as compile, service, view};
 use fairlead_agent::kernel::model::Tables;
@@ -18,7 +17,7 @@ fn programmed(services: &[(ServiceItem, Vec<Endpoint>)], facts: &NodeFacts) -> T
     let desired = compile(&view(services), facts);
     let mut tables = Tables::default();
     tables.execute(&diff(&tables.observed, &desired, Style::Edit)).unwrap();
-    assert_eq!(diff(&tables.observed, &desired, Style::Edit), [], "a second diff is empty");
+    assert_eq!(diff(&tables.observed, &desired, Style::Edit), [], "a second diff must be empty");
     tables
 }
 
@@ -32,7 +31,7 @@ fn send(tables: &Tables, source: &str, destination: &str, protocol: Protocol) ->
     trace::trace(&tables.observed, &facts("node1"), &[packet]).remove(0).ends
 }
 
-/// Ends as "10.244.2.2:8080" or "10.244.2.2:8080 masqueraded" with their share in percent.
+/// Traces a TCP packet. Returns each outcome, such as "10.244.2.2:8080 masqueraded", with its probability in percent.
 fn reached(tables: &Tables, source: &str, destination: &str) -> Vec<(String, u32)> {
     shown(&send(tables, source, destination, Protocol::Tcp))
 }
@@ -75,7 +74,7 @@ fn the_tutorials_service_renders_as_kube_proxys() {
 }
 
 #[test]
-fn every_kind_of_service_renders_as_kube_proxys() {
+fn all_service_types_render_like_kube_proxy() {
     let ports = ["http:80:30080/TCP", "dns:53:30053/UDP", "sig:9:30009/SCTP"];
     let backends =
         |node: &str, address: &str| endpoint(address, node, &["http:8080/TCP", "dns:8053/UDP", "sig:8009/SCTP"]);
@@ -105,29 +104,29 @@ fn every_kind_of_service_renders_as_kube_proxys() {
 }
 
 #[test]
-fn a_cluster_ip_is_balanced_evenly_and_only_over_its_endpoints() {
+fn cluster_ip_balances_evenly_over_its_endpoints() {
     let tables = programmed(&[nginx()], &facts("node2"));
     let even = shares(&[("10.244.1.2:80", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
-    assert_eq!(reached(&tables, "10.244.2.9", "10.96.0.10:80"), even, "from a pod that is none of them");
+    assert_eq!(reached(&tables, "10.244.2.9", "10.96.0.10:80"), even, "from a pod that is not an endpoint");
     let masqueraded = shares(&[
         ("10.244.1.2:80 masqueraded", 33),
         ("10.244.2.2:80 masqueraded", 33),
         ("10.244.3.2:80 masqueraded", 33),
     ]);
     assert_eq!(reached(&tables, STRANGER, "10.96.0.10:80"), masqueraded, "from outside the cluster");
-    assert_eq!(reached(&tables, NODE, "10.96.0.10:80"), masqueraded, "from the node, which is no pod");
+    assert_eq!(reached(&tables, NODE, "10.96.0.10:80"), masqueraded, "from the node, which is outside the pod network");
     let hairpin = shares(&[("10.244.1.2:80 masqueraded", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
     assert_eq!(
         reached(&tables, POD, "10.96.0.10:80"),
         hairpin,
-        "a pod that reaches itself doesn't see its own address"
+        "hairpin traffic must be masqueraded"
     );
-    assert_eq!(reached(&tables, POD, "10.96.0.10:81"), only("rejected"), "it has no other port");
-    assert_eq!(shown(&send(&tables, POD, "10.96.0.10:80", Protocol::Udp)), only("rejected"), "nor another protocol");
+    assert_eq!(reached(&tables, POD, "10.96.0.10:81"), only("rejected"), "other ports must be rejected");
+    assert_eq!(shown(&send(&tables, POD, "10.96.0.10:80", Protocol::Udp)), only("rejected"), "other protocols must be rejected");
 }
 
 #[test]
-fn without_a_known_pod_network_only_hairpins_are_masqueraded() {
+fn masquerades_only_hairpins_without_pod_cidr() {
     let facts = NodeFacts { local_cidrs: vec![], ..facts("node1") };
     let tables = programmed(&[nginx()], &facts);
     assert!(reached(&tables, STRANGER, "10.96.0.10:80").iter().all(|(text, _)| !text.contains("masqueraded")));
@@ -136,14 +135,14 @@ fn without_a_known_pod_network_only_hairpins_are_masqueraded() {
 }
 
 #[test]
-fn no_forwarded_packet_is_dropped_or_accepted_on_a_host_that_forwards() {
+fn forward_chain_is_empty_on_forwarding_host() {
     let desired = compile(&view(&[]), &facts("node1"));
     let text = restore::render(&diff(&Tables::default().observed, &desired, Style::Edit), Family::V4);
     assert!(text.contains(":KUBE-FORWARD") && !text.contains("-A KUBE-FORWARD"), "{text}");
 }
 
 #[test]
-fn ports_and_protocols_are_kept_apart() {
+fn distinguishes_ports_and_protocols() {
     let item = service("dns", "10.96.0.53", &["dns:53/UDP", "dns-tcp:53/TCP", "sig:9/SCTP"]);
     let tables = programmed(
         &[(item, vec![endpoint("10.244.2.2", "node2", &["dns:8053/UDP", "dns-tcp:8054/TCP"])])],
@@ -159,7 +158,7 @@ fn ports_and_protocols_are_kept_apart() {
 }
 
 #[test]
-fn no_endpoints_is_refused_and_unready_ones_do_not_count() {
+fn rejects_when_no_endpoint_is_ready() {
     let (item, mut endpoints) = nginx();
     for endpoint in &mut endpoints {
         endpoint.ready = false;
@@ -172,7 +171,7 @@ fn no_endpoints_is_refused_and_unready_ones_do_not_count() {
 }
 
 #[test]
-fn terminating_endpoints_serve_while_no_other_does() {
+fn falls_back_to_terminating_endpoints() {
     let (item, mut endpoints) = nginx();
     for endpoint in &mut endpoints[..2] {
         endpoint.ready = false;
@@ -188,7 +187,7 @@ fn terminating_endpoints_serve_while_no_other_does() {
 }
 
 #[test]
-fn internal_policy_local_stays_on_the_node_or_drops() {
+fn internal_policy_local_uses_local_endpoints_or_drops() {
     let (item, endpoints) = nginx();
     let item = ServiceItem { internal_local: true, ..item };
     let tables = programmed(&[(item.clone(), endpoints.clone())], &facts("node2"));
@@ -198,7 +197,7 @@ fn internal_policy_local_stays_on_the_node_or_drops() {
 }
 
 #[test]
-fn node_ports_reach_every_endpoint_and_hide_the_client() {
+fn node_port_reaches_all_endpoints_and_masquerades() {
     let item = ServiceItem { r#type: "NodePort".into(), ..service("np", "10.96.0.30", &["http:80:30080/TCP"]) };
     let endpoints =
         vec![endpoint("10.244.1.2", "node1", &["http:8080/TCP"]), endpoint("10.244.2.2", "node2", &["http:8080/TCP"])];
@@ -209,16 +208,16 @@ fn node_ports_reach_every_endpoint_and_hide_the_client() {
     assert_eq!(
         reached(&tables, STRANGER, "10.0.0.12:30080"),
         only("10.0.0.12:30080"),
-        "another node's address is not ours"
+        "another node's address must not be captured"
     );
-    assert_eq!(reached(&tables, NODE, "127.0.0.1:30080"), only("127.0.0.1:30080"), "nor is loopback");
+    assert_eq!(reached(&tables, NODE, "127.0.0.1:30080"), only("127.0.0.1:30080"), "loopback must not be captured");
     let closed = ServiceItem { r#type: "NodePort".into(), ..service("np", "10.96.0.30", &["http:80:30080/TCP"]) };
     let tables = programmed(&[(closed, vec![])], &facts("node1"));
     assert_eq!(reached(&tables, STRANGER, "10.0.0.11:30080"), only("rejected"));
 }
 
 #[test]
-fn external_policy_local_keeps_the_client_and_the_node() {
+fn external_policy_local_preserves_source_and_uses_local_endpoints() {
     let item = ServiceItem {
         r#type: "NodePort".into(),
         external_local: true,
@@ -229,14 +228,14 @@ fn external_policy_local_keeps_the_client_and_the_node() {
     let tables = programmed(&[(item.clone(), endpoints.clone())], &facts("node1"));
     assert_eq!(reached(&tables, STRANGER, "10.0.0.11:30080"), only("10.244.1.2:8080"));
     let inside = shares(&[("10.244.1.2:8080", 50), ("10.244.2.2:8080", 50)]);
-    assert_eq!(reached(&tables, "10.244.1.9", "10.0.0.11:30080"), inside, "pods are not bound by it");
+    assert_eq!(reached(&tables, "10.244.1.9", "10.0.0.11:30080"), inside, "the policy does not apply to pods");
     let elsewhere = programmed(&[(item, endpoints)], &facts("node9"));
     assert_eq!(reached(&elsewhere, STRANGER, "10.0.0.11:30080"), only("dropped"));
-    assert_eq!(reached(&elsewhere, NODE, "10.0.0.11:30080").len(), 2, "nor is the node itself");
+    assert_eq!(reached(&elsewhere, NODE, "10.0.0.11:30080").len(), 2, "the policy does not apply to the node itself");
 }
 
 #[test]
-fn source_ranges_guard_the_load_balancers_address() {
+fn source_ranges_restrict_load_balancer_access() {
     let item = ServiceItem {
         r#type: "LoadBalancer".into(),
         load_balancer_ips: vec!["198.51.100.1".into()],
@@ -246,11 +245,11 @@ fn source_ranges_guard_the_load_balancers_address() {
     let tables = programmed(&[(item, vec![endpoint("10.244.2.2", "node2", &["http:8080/TCP"])])], &facts("node1"));
     assert_eq!(reached(&tables, STRANGER, "198.51.100.1:80"), only("10.244.2.2:8080 masqueraded"));
     assert_eq!(reached(&tables, "192.0.2.200", "198.51.100.1:80"), only("dropped"));
-    assert_eq!(reached(&tables, "192.0.2.200", "10.0.0.11:30090"), only("dropped"), "NodePorts are guarded too");
+    assert_eq!(reached(&tables, "192.0.2.200", "10.0.0.11:30090"), only("dropped"), "source ranges also apply to the NodePort");
 }
 
 #[test]
-fn a_remembered_client_comes_back_to_its_endpoint() {
+fn session_affinity_returns_client_to_its_endpoint() {
     let (item, endpoints) = nginx();
     let tables = programmed(&[(ServiceItem { affinity_seconds: 60, ..item }, endpoints)], &facts("node1"));
     let packet = Packet {
@@ -264,7 +263,7 @@ fn a_remembered_client_comes_back_to_its_endpoint() {
 }
 
 #[test]
-fn traffic_distribution_prefers_near_endpoints_while_any_is_ready() {
+fn traffic_distribution_prefers_nearby_ready_endpoints() {
     let (item, mut endpoints) = nginx();
     endpoints[1].zone = "a".into();
     endpoints[2].zone = "b".into();
@@ -283,7 +282,7 @@ fn traffic_distribution_prefers_near_endpoints_while_any_is_ready() {
 }
 
 #[test]
-fn families_do_not_mix() {
+fn ip_families_do_not_mix() {
     let both = ServiceItem {
         cluster_ips: vec!["10.96.0.50".into(), "fd00:96::50".into()],
         ..service("dual", "x", &["80/TCP"])

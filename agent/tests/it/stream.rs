@@ -1,4 +1,5 @@
-//! The agent against a server of the test's own: the stream's protocol, restarts, reconnects, probes. Rules go to dry-run.
+//! Tests the agent against a mock server: the sync protocol, restarts, reconnects and probes. The agent runs in dry-run
+//! mode.
 
 use crate::common::server::{server, stream};
 use crate::common::{changed, endpoint, full, service};
@@ -14,7 +15,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// An agent; dropping it kills it without a word.
+/// An agent running as a task of the test's runtime.
 struct Agent {
     cancel: CancellationToken,
     task: tokio::task::JoinHandle<()>,
@@ -60,7 +61,7 @@ fn remove_endpoint(view: &mut NodeView, to: u64) -> NodeDelta {
 }
 
 #[tokio::test]
-async fn a_step_is_programmed_whole_and_then_acknowledged() {
+async fn acknowledges_multi_part_delta_only_when_complete() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&address], state.path());
@@ -80,13 +81,13 @@ async fn a_step_is_programmed_whole_and_then_acknowledged() {
         NodeDelta { from: Some(0), to: 7, endpoints: whole.endpoints, digest: whole.digest, ..NodeDelta::default() };
     stream.delta(first).await;
     let quiet = tokio::time::timeout(Duration::from_millis(200), stream.applied()).await;
-    assert!(quiet.is_err(), "half a step is not acknowledged");
+    assert!(quiet.is_err(), "a partial delta must not be acknowledged");
     stream.delta(last).await;
     assert_eq!(stream.applied().await, 7);
 
     stream.delta(remove_endpoint(&mut view, 9)).await;
     assert_eq!(stream.applied().await, 9);
-    // A step that changes nothing is acknowledged too: it proves the view right.
+    // An empty delta is acknowledged too, because its digest confirms the view.
     stream.delta(NodeDelta { from: Some(9), to: 9, digest: view.digest(), ..NodeDelta::default() }).await;
     assert_eq!(stream.applied().await, 9);
 
@@ -122,7 +123,7 @@ async fn a_step_is_programmed_whole_and_then_acknowledged() {
 }
 
 #[tokio::test]
-async fn the_next_server_continues_where_the_last_one_left() {
+async fn resumes_on_another_server() {
     let ((one, mut at_one), (two, mut at_two)) = (server().await, server().await);
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&one, &two], state.path());
@@ -145,11 +146,11 @@ async fn the_next_server_continues_where_the_last_one_left() {
 }
 
 #[tokio::test]
-async fn a_server_that_never_answers_is_left_for_the_next() {
+async fn abandons_unresponsive_server() {
     let mute = crate::common::server::mute().await;
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
-    // Whichever comes first, the mute one would hold the agent at the second attempt at the latest.
+    // In either order, the agent tries the unresponsive server before it opens its second stream to the working one.
     let agent = Agent::start(&[&mute, &address], state.path());
     for _ in 0..2 {
         let stream = stream(&mut streams).await;
@@ -159,7 +160,7 @@ async fn a_server_that_never_answers_is_left_for_the_next() {
 }
 
 #[tokio::test]
-async fn the_next_agent_on_this_node_continues_too() {
+async fn resumes_from_saved_view_after_restart() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let mut view = example();
@@ -182,7 +183,7 @@ async fn the_next_agent_on_this_node_continues_too() {
 }
 
 #[tokio::test]
-async fn a_view_that_does_not_fit_is_asked_for_anew() {
+async fn requests_full_view_after_digest_mismatch() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&address], state.path());
@@ -194,7 +195,7 @@ async fn a_view_that_does_not_fit_is_asked_for_anew() {
     first.delta(NodeDelta { from: Some(7), to: 8, digest: vec![1; 32], ..NodeDelta::default() }).await;
     let mut second = stream(&mut streams).await;
     assert_eq!((second.hello.have, second.hello.digest.len()), (0, 0));
-    // What the kernel has stays meanwhile.
+    // The programmed rules are kept in the meantime.
     second.welcome().await;
     second
         .send(server_message::Kind::DataplaneQuery(DataplaneQuery {
@@ -215,7 +216,7 @@ async fn a_view_that_does_not_fit_is_asked_for_anew() {
 }
 
 #[tokio::test]
-async fn another_cluster_is_not_listened_to() {
+async fn rejects_server_of_another_cluster() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&address], state.path());
@@ -266,7 +267,7 @@ fn fast(probe: Probe) -> Option<Probe> {
 }
 
 #[tokio::test]
-async fn pods_are_probed_and_reported_from_birth_to_end() {
+async fn probes_and_reports_pods_through_their_lifecycle() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&address], state.path());
@@ -309,8 +310,8 @@ async fn pods_are_probed_and_reported_from_birth_to_end() {
     assert!(first["plain"].ready && first["plain"].pod_ip.is_empty() && first["plain"].uid == "uid-plain");
     assert!(first["host"].ready && first["host"].pod_ip == "127.0.0.1");
     assert!(!first["http"].ready && first["http"].reason == "ContainersNotReady");
-    assert!(!first["exec"].ready, "nobody runs a command for a pod that isn't the node's own");
-    assert!(!first.contains_key("done"), "a finished pod is nobody's business");
+    assert!(!first["exec"].ready, "exec probes must run only for the node's own workloads");
+    assert!(!first.contains_key("done"), "a finished pod must not be reported");
 
     drop(web);
     let gone = one.report("tcp", |pod| !pod.ready).await;
@@ -318,13 +319,13 @@ async fn pods_are_probed_and_reported_from_birth_to_end() {
     let _web = TcpListener::bind(("127.0.0.1", number)).await.unwrap();
     one.report("tcp", |pod| pod.ready).await;
 
-    // A new stream gets every pod again.
+    // Pods are reported again on a new stream.
     one.send(server_message::Kind::Goodbye(Goodbye::default())).await;
     let mut two = stream(&mut streams).await;
     two.welcome().await;
     two.report("tcp", |pod| pod.ready && !pod.terminated).await;
 
-    // Marked for deletion it is probed on, and gone after its grace.
+    // A pod marked for deletion is still probed, and is reported as terminated after its grace period.
     let mut marked = tcp;
     marked.metadata.as_mut().unwrap().deletion_timestamp = "2026-01-01T00:00:00Z".into();
     marked.metadata.as_mut().unwrap().deletion_grace_period_seconds = Some(1);
@@ -335,7 +336,7 @@ async fn pods_are_probed_and_reported_from_birth_to_end() {
 }
 
 #[tokio::test]
-async fn a_restarted_agent_takes_nobody_out() {
+async fn restart_does_not_mark_ready_pods_unready() {
     let (address, mut streams) = server().await;
     let state = tempfile::tempdir().unwrap();
     let agent = Agent::start(&[&address], state.path());
@@ -355,7 +356,8 @@ async fn a_restarted_agent_takes_nobody_out() {
     let condition = Condition { r#type: "Ready".into(), status: "True".into(), ..Condition::default() };
     ready.status.as_mut().unwrap().conditions = vec![condition];
     stream.delta(pods(None, 1, vec![ready])).await;
-    // The cluster believes it ready: the first word on it is what its first probe found, and that comes at once.
+    // The pod is already Ready, so the agent skips the initial delay, and its first report is the result of the first
+    // probe.
     let first = stream.report("web", |_| true).await;
     assert!(first.ready, "{first:?}");
     agent.stop().await;

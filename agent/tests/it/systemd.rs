@@ -1,4 +1,4 @@
-//! Units as workloads, over a real D-Bus: a private bus daemon, and a stand-in for systemd on it.
+//! Tests systemd units as workloads, using a private D-Bus daemon and a mock systemd.
 
 use fairlead_agent::workload::Reading;
 use fairlead_agent::workload::desired::{Found, State};
@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 
-/// What the agent reads.
+/// Receives the readings that the workload source produces.
 struct Readings(mpsc::Receiver<Reading>);
 
 impl Readings {
     async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(&Result<Found, String>) -> Option<T>) -> T {
-        let mut last = Err("nothing was read".to_owned());
+        let mut last = Err("no reading received".to_owned());
         let waited = async {
             loop {
                 last = self.0.recv().await.unwrap().found;
@@ -26,7 +26,7 @@ impl Readings {
             }
         };
         let waited = tokio::time::timeout(Duration::from_secs(20), waited).await;
-        waited.unwrap_or_else(|_| panic!("not in time: {what}; last: {last:?}"))
+        waited.unwrap_or_else(|_| panic!("timed out waiting for {what}; last reading: {last:?}"))
     }
 
     async fn state(&mut self, unit: &str, state: State) -> String {
@@ -39,7 +39,7 @@ impl Readings {
 }
 
 #[tokio::test]
-async fn a_units_states_are_read_as_they_change_and_a_lost_bus_is_no_answer() {
+async fn follows_unit_states_and_reports_lost_bus() {
     let mut daemon = Daemon::start();
     let file = |name: &str, text: &str| {
         let path = daemon.dir.path().join(name);
@@ -75,25 +75,25 @@ async fn a_units_states_are_read_as_they_change_and_a_lost_bus_is_no_answer() {
     assert_eq!((metadata.name.as_str(), metadata.labels["app"].as_str()), ("web", "shop"));
     assert_eq!((spec.termination_grace_period_seconds, workload.form.user.as_deref()), (Some(8), Some("www")));
     assert_eq!(workload.run, "01".repeat(16));
-    assert_eq!(found.alive.as_ref().map(BTreeSet::len), Some(3), "all that run");
+    assert_eq!(found.alive.as_ref().map(BTreeSet::len), Some(3), "every running unit must be listed as alive");
     assert!(found.problems[0].1.contains("Prt is not known") && found.unknown.contains("wrong.service"));
-    assert_eq!(found.units["plain.service"].details, None, "nobody asked");
+    assert_eq!(found.units["plain.service"].details, None, "details must be read only for referenced units");
 
-    // A rolling restart: each step is told by a signal, long before everything is read again.
+    // A restart. Each state change arrives as a signal, long before the next full reading.
     let begun = Instant::now();
     systemd.change("web.service", |fact| fact.active = "deactivating".into()).await;
     readings.state("web.service", State::Stopping).await;
-    println!("deactivating is read after {:?}", begun.elapsed());
+    println!("observed the deactivating state after {:?}", begun.elapsed());
     systemd.change("web.service", |fact| fact.active = "inactive".into()).await;
     readings.state("web.service", State::Stopped).await;
     systemd.change("web.service", |fact| (fact.active, fact.invocation) = ("active".into(), 2)).await;
-    assert_eq!(readings.state("web.service", State::Running(None)).await, "02".repeat(16), "another run");
+    assert_eq!(readings.state("web.service", State::Running(None)).await, "02".repeat(16), "a restart must change the run ID");
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
 
-    // A file names a unit; a unit comes; units' files change.
+    // A manifest references units, a new unit appears, and a unit file changes.
     named.send_replace(["plain.service", "typo.service"].map(str::to_owned).into());
     let (user, missing) = readings
-        .until("details, and a unit that isn't there", |found| {
+        .until("unit details and a problem for the missing unit", |found| {
             let found = found.as_ref().ok()?;
             let (_, missing) = found.problems.iter().find(|(unit, _)| unit == "typo.service")?;
             Some((found.units.get("plain.service")?.details.clone()?.user, missing.clone()))
@@ -106,18 +106,18 @@ async fn a_units_states_are_read_as_they_change_and_a_lost_bus_is_no_answer() {
     std::fs::write(&wrong, "[X-Fairlead]\nPort=1\n").unwrap();
     systemd.signal(ROOT, (MANAGER, "Reloading"), &(false,)).await;
     readings.state("wrong.service", State::Running(None)).await;
-    // A unit that systemd forgets isn't listed any more.
+    // A unit that systemd unloads is no longer listed.
     facts.lock().unwrap().remove("web@2.service");
     systemd.signal(ROOT, (MANAGER, "UnitRemoved"), &("web@2.service", path("web@2.service"))).await;
     let gone = |found: &Result<Found, String>| {
         let found = found.as_ref().ok()?;
         (!found.alive.as_ref()?.contains("web@2.service")).then_some(())
     };
-    readings.until("it is gone", gone).await;
+    readings.until("the unit's removal", gone).await;
 
-    // Without the bus nothing is known; with it, everything is again.
+    // Readings fail while the bus is down, and recover when it returns.
     daemon.stop();
-    readings.until("no bus", |found| found.as_ref().err().cloned()).await;
+    readings.until("an error about the missing bus", |found| found.as_ref().err().cloned()).await;
     facts.lock().unwrap().get_mut("web.service").unwrap().active = "failed".into();
     daemon.start_again();
     let _systemd = Systemd::start(&daemon, facts).await;

@@ -1,5 +1,5 @@
-//! Packets traced through what the planes would have a kernel hold: the whole contract, what a break looks like, and that
-//! a rule of somebody else's is never guessed at.
+//! Traces packets through the planned rules of each data plane. Covers the data plane contract, broken rules, and
+//! foreign rules, whose effect the tracer must never guess.
 
 use crate::common::cases::{Asker, node};
 use crate::common::traced::{held, hold_intent, source};
@@ -13,28 +13,29 @@ use fairlead_agent::plan::{Family, IptablesPlane, IpvsPlane, NftablesPlane, Plan
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 
 #[test]
-fn the_contract_traced_iptables() {
+fn iptables_rules_satisfy_contract() {
     let (wrong, count) = hold_intent::<IptablesPlane>();
     assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
     assert!(count >= 150, "{count}");
 }
 
 #[test]
-fn the_contract_traced_nftables() {
+fn nftables_rules_satisfy_contract() {
     let (wrong, count) = hold_intent::<NftablesPlane>();
     assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
     assert!(count >= 150, "{count}");
 }
 
 #[test]
-fn the_contract_traced_ipvs() {
+fn ipvs_rules_satisfy_contract() {
     let (wrong, count) = hold_intent::<IpvsPlane>();
     assert!(wrong.is_empty(), "{} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
     assert!(count >= 150, "{count}");
 }
 
-/// What becomes of a packet where a kernel holds both: nftables rewrites at priority -100, IPVS takes at 98 what is still
-/// for a local address, and the fixed rules of IPVS see whatever nftables left of the packet.
+/// Traces a packet through a kernel that has both nftables and IPVS rules. nftables translates it first, at priority
+/// -100. IPVS, at priority 98, handles it if it is still addressed locally, and the static rules of the IPVS plane see
+/// the translated packet.
 fn follow_both(
     (nftables, ipvs): (&<NftablesPlane as Plane>::Observed, &<IpvsPlane as Plane>::Observed),
     packet: &Packet,
@@ -58,9 +59,10 @@ fn follow_both(
     both
 }
 
-/// No test kernel has both. Tables of nftables come and go in one transaction; IPVS is built, and taken away, op by op.
+/// Uses the model, because no test kernel has both. nftables tables are added and removed in one transaction, whereas
+/// IPVS state changes one operation at a time.
 #[test]
-fn a_switch_between_ipvs_and_nftables_keeps_the_contract_at_every_step() {
+fn contract_holds_throughout_switch_between_ipvs_and_nftables() {
     let services = view(&crate::common::traced::services());
     let nftables = held(&compile::<NftablesPlane>(&services, &node()));
     let ipvs = compile::<IpvsPlane>(&services, &node());
@@ -70,14 +72,14 @@ fn a_switch_between_ipvs_and_nftables_keeps_the_contract_at_every_step() {
         assert!(wrong.is_empty(), "{when}: {} of {count} cases:\n{}", wrong.len(), wrong.join("\n"));
     };
     let nothing = Default::default();
-    holds(&nothing, &whole, "before nftables, and after it");
+    holds(&nothing, &whole, "IPVS alone");
     let mut steps = 0;
     for (from, ops) in [
         (Default::default(), IpvsPlane::diff(&Default::default(), &ipvs, Style::Edit)),
         (whole.clone(), fairlead_agent::plan::ipvs::diff::cleanup(&whole)),
     ] {
         let mut now: <IpvsPlane as Plane>::Observed = from;
-        // Ops of one rank may come in any order: half of them is a state like any other.
+        // Operations of equal rank may run in any order, so check a state halfway through each group.
         for same in ops.chunk_by(|one, next| one.rank() == next.rank()) {
             let (first, second) = same.split_at(same.len().div_ceil(2));
             fairlead_agent::kernel::ipvs_model::execute(&mut now, first).unwrap();
@@ -88,7 +90,7 @@ fn a_switch_between_ipvs_and_nftables_keeps_the_contract_at_every_step() {
         holds(&nftables, &now, "at the end");
     }
     assert!(steps >= 16, "{steps}");
-    // What the order is for: without nftables a half-built IPVS doesn't serve.
+    // Control: without nftables, half-built IPVS state violates the contract, which is why the order matters.
     let mut half = <IpvsPlane as Plane>::Observed::default();
     let ops = IpvsPlane::diff(&half, &ipvs, Style::Edit);
     fairlead_agent::kernel::ipvs_model::execute(&mut half, &ops[..ops.len() / 2]).unwrap();
@@ -96,7 +98,7 @@ fn a_switch_between_ipvs_and_nftables_keeps_the_contract_at_every_step() {
 }
 
 #[test]
-fn a_break_shows_in_ipvs() {
+fn trace_reveals_broken_ipvs_state() {
     let whole = held(&compile::<IpvsPlane>(&view(&[web()]), &node()));
     let to = "10.96.0.10:80";
     assert_eq!(outcome(&trace::<IpvsPlane>(&whole, Asker::Out, to), to), ["10.244.1.2:8080 75", "10.244.2.2:8080 25"]);
@@ -132,7 +134,7 @@ fn trace<P: Plane>(observed: &P::Observed, from: Asker, to: &str) -> Traced {
     P::trace(observed, &node(), &[packet(from, to)]).remove(0)
 }
 
-/// "10.244.1.2:8080 75" and the like.
+/// Formats each outcome with its probability in percent, such as "10.244.1.2:8080 75".
 fn outcome(traced: &Traced, to: &str) -> Vec<String> {
     let outcome = traced.outcome(to.parse().unwrap());
     outcome.into_iter().map(|(end, share)| format!("{end} {:.0}", share * 100.0)).collect()
@@ -143,7 +145,7 @@ fn effects(traced: &Traced) -> String {
 }
 
 #[test]
-fn each_step_says_what_its_rule_did() {
+fn trace_steps_describe_each_rule() {
     let services = [web()];
     let observed = held(&compile::<NftablesPlane>(&view(&services), &node()));
     let traced = trace::<NftablesPlane>(&observed, Asker::Out, "10.96.0.10:80");
@@ -155,9 +157,9 @@ fn each_step_says_what_its_rule_did() {
     insta::assert_snapshot!("steps_iptables", effects(&traced));
 }
 
-/// What a flushed map or a half-applied change looks like.
+/// Simulates flushed maps and a half-applied update.
 #[test]
-fn a_break_shows_in_nftables() {
+fn trace_reveals_broken_nftables_state() {
     let whole = held(&compile::<NftablesPlane>(&view(&[web()]), &node()));
     for (set, end, says) in [
         (Set::Frontends, "rejected 100", "10.96.0.10 . tcp . 80 is not in frontends"),
@@ -177,7 +179,7 @@ fn a_break_shows_in_nftables() {
     table.elements.remove(&last);
     let traced = trace::<NftablesPlane>(&holed, Asker::Pod1, "10.96.0.10:80");
     let total: f64 = traced.ends.values().sum();
-    assert!((total - 1.0).abs() < 1e-9, "a draw of an empty slot falls back to slot 0: {:?}", traced.ends);
+    assert!((total - 1.0).abs() < 1e-9, "an empty slot must fall back to slot 0: {:?}", traced.ends);
     assert!(traced.ends.keys().all(|end| matches!(end, End::Reaches { .. })), "{:?}", traced.ends);
     assert_eq!(
         outcome(&trace::<NftablesPlane>(&Default::default(), Asker::Pod1, "10.96.0.10:80"), "10.96.0.10:80"),
@@ -186,7 +188,7 @@ fn a_break_shows_in_nftables() {
 }
 
 #[test]
-fn a_rule_that_is_not_ours_is_never_guessed_at() {
+fn trace_never_guesses_at_foreign_rules() {
     let whole = held(&compile::<NftablesPlane>(&view(&[web()]), &node()));
     let mut strange = whole.clone();
     let chains = &mut strange.tables.get_mut(&Family::V4).unwrap().structure.chains;
@@ -213,7 +215,7 @@ fn a_rule_that_is_not_ours_is_never_guessed_at() {
     assert_eq!(
         traced.outcome("10.96.0.10:80".parse().unwrap()).len(),
         2,
-        "a foreign rule is passed over, and said to be"
+        "a foreign rule in a built-in chain must be skipped"
     );
     assert!(
         effects(&traced).starts_with("nat PREROUTING PREROUTING: not ours: not followed\n"),
@@ -226,9 +228,9 @@ fn a_rule_that_is_not_ours_is_never_guessed_at() {
     assert_eq!(outcome(&traced, "10.96.0.10:80"), ["unknown 100"]);
 }
 
-/// Long chains are looked up, not read: the same ends at many services.
+/// The tracer looks rules up in long chains instead of scanning them, which must not change the outcome.
 #[test]
-fn among_many_services_a_packet_still_finds_its_own() {
+fn traces_correctly_among_many_services() {
     let mut services = vec![web()];
     for n in 0..400 {
         let item = service(&format!("other{n}"), &format!("10.97.{}.{}", n / 200, n % 200 + 1), &["http:80/TCP"]);

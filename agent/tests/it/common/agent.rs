@@ -1,4 +1,4 @@
-//! An agent of a test's own on the test's node, and clients that ask all the time.
+//! An in-process agent for kernel tests, and a background traffic generator.
 
 use super::net::{Net, PATIENCE};
 use fairlead_agent::{Config, Mode};
@@ -10,9 +10,9 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// An agent in the test's process; its rules are in the node's namespace.
+/// An agent that runs in the test process and programs the node's network namespace.
 pub struct Agent {
-    /// Ends it.
+    /// Stops the agent when cancelled.
     pub cancel: CancellationToken,
     task: tokio::task::JoinHandle<Result<(), fairlead_agent::AgentError>>,
 }
@@ -39,15 +39,16 @@ impl Agent {
     }
 }
 
+/// Polls `condition` until it is true. Panics after `limit`.
 pub async fn within(what: &str, limit: Duration, holds: impl Fn() -> bool) {
     let begun = Instant::now();
     while !holds() {
-        assert!(begun.elapsed() < limit, "{what} within {limit:?}");
+        assert!(begun.elapsed() < limit, "timed out after {limit:?} waiting until: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-/// Clients that connect one after the other until told to stop.
+/// A background thread that opens connections from the external client, one at a time, until it is stopped.
 pub struct Traffic {
     goes_on: Arc<AtomicBool>,
     phase: Arc<Mutex<String>>,
@@ -61,7 +62,8 @@ impl Traffic {
         let ask = move || {
             let mut seen = BTreeMap::new();
             while asks.load(Ordering::Relaxed) {
-                // Of thousands of short connections one may meet a TIME_WAIT and need a second SYN, with or without rules.
+                // Among thousands of short connections, one may hit a TIME_WAIT entry and need a second SYN, whatever
+                // the rules are.
                 for (answer, count) in net.ask_within(PATIENCE, ("out", to), 10) {
                     let said =
                         if answer.starts_with("pod") { answer } else { format!("{answer} in {}", now.lock().unwrap()) };
@@ -73,18 +75,18 @@ impl Traffic {
         Self { goes_on, phase, thread: std::thread::spawn(ask) }
     }
 
-    /// What is said of a failure from now on.
+    /// Sets the label that is attached to subsequent failures.
     pub fn phase(&self, text: String) {
         *self.phase.lock().unwrap() = text;
     }
 
-    /// So many were answered by a pod at least, and none failed.
+    /// Stops the traffic. Asserts that no request failed and that more than `min_requests` were sent.
     pub fn end(self, least: usize) {
         self.goes_on.store(false, Ordering::Relaxed);
         let seen = self.thread.join().unwrap();
         let asked: usize = seen.values().sum();
         let failed: Vec<_> = seen.iter().filter(|(answer, _)| !answer.starts_with("pod")).collect();
-        assert!(failed.is_empty(), "{failed:?} of {asked}");
-        assert!(asked > least, "{asked}");
+        assert!(failed.is_empty(), "failures among {asked} requests: {failed:?}");
+        assert!(asked > least, "only {asked} requests were sent");
     }
 }

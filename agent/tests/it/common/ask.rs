@@ -1,5 +1,7 @@
-//! Questions to a service over any protocol, and pods that answer them. Hosts without SCTP sockets are asked by packets of
-//! our own: an INIT, and an INIT ACK whose cookie is the answer (RFC 9260, 3.3).
+//! Clients and pod-side responders for TCP, UDP and SCTP.
+//!
+//! Test hosts may lack SCTP sockets, so SCTP uses raw packets: the request is an INIT, and the response is the state
+//! cookie of an INIT ACK (RFC 9260, section 3.3).
 
 use super::net::{Net, PATIENCE};
 use fairlead_agent::plan::service::Protocol;
@@ -10,7 +12,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-/// Where a pod answers each protocol.
+/// Returns the port on which pods respond to `protocol`.
 pub fn port(protocol: Protocol) -> u16 {
     match protocol {
         Protocol::Tcp => 8080,
@@ -19,7 +21,8 @@ pub fn port(protocol: Protocol) -> u16 {
     }
 }
 
-/// Lets both pods answer UDP and SCTP with "pod peer", as they do TCP.
+/// Starts UDP and SCTP responders in both pods. Like the TCP server, they respond with the pod's name and the peer's
+/// address.
 pub fn serve(net: &Net) {
     for pod in ["pod1", "pod2"] {
         let udp = net.inside(pod, || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port(Protocol::Udp))).unwrap());
@@ -36,7 +39,8 @@ pub fn serve(net: &Net) {
     }
 }
 
-/// Asks so many times and counts the answers: what a pod says, "refused" or "silence".
+/// Sends `count` requests from the namespace `from` and counts each distinct result: a pod's response, "refused" or
+/// "silence".
 pub fn ask(
     net: &Net,
     limit: Duration,
@@ -55,7 +59,7 @@ pub fn ask(
             let answer = match once(to, limit) {
                 Ok(answer) => answer,
                 Err(error) => match error.kind() {
-                    // Its own packet is refused to a sender at once, by the filter.
+                    // The packet filter rejects a locally generated packet with `EPERM`.
                     ErrorKind::ConnectionRefused | ErrorKind::PermissionDenied => "refused".to_owned(),
                     ErrorKind::WouldBlock | ErrorKind::TimedOut => "silence".to_owned(),
                     _ => error.to_string(),
@@ -82,7 +86,7 @@ fn ask_sctp(to: SocketAddr, limit: Duration) -> std::io::Result<String> {
     static PORT: AtomicU16 = AtomicU16::new(20_000);
     let own = PORT.fetch_add(1, Ordering::Relaxed);
     let mut socket = sctp_socket(if to.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 });
-    // Connected: a refusal by ICMP becomes this socket's error, and packets of others are not ours.
+    // A connected socket receives ICMP errors and filters out packets from other peers.
     socket.connect(&SockAddr::from(SocketAddr::new(to.ip(), 0)))?;
     sent(socket.send(&packet((own, to.port()), 0, &init(1, &[]))))?;
     let deadline = Instant::now() + limit;
@@ -103,7 +107,8 @@ fn ask_sctp(to: SocketAddr, limit: Duration) -> std::io::Result<String> {
     }
 }
 
-/// A host's own packet that is refused or dropped is not permitted; whether it was refused is heard afterwards.
+/// Ignores the `EPERM` that a send returns when the local packet filter rejects or drops the packet. The following
+/// receive distinguishes the two cases.
 fn sent(sent: std::io::Result<usize>) -> std::io::Result<()> {
     match sent {
         Err(error) if error.kind() != ErrorKind::PermissionDenied => Err(error),
@@ -112,15 +117,15 @@ fn sent(sent: std::io::Result<usize>) -> std::io::Result<()> {
 }
 
 fn sctp_socket(domain: Domain) -> Socket {
-    let socket = Socket::new(domain, Type::RAW, Some(socket2::Protocol::from(132))).expect("a raw socket needs root");
+    let socket = Socket::new(domain, Type::RAW, Some(socket2::Protocol::from(132))).expect("raw sockets require root");
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     socket
 }
 
-/// Answers every INIT to the pod's port until the test ends.
+/// Responds to every INIT for the pod's SCTP port until the test ends.
 fn answer_inits(socket: Socket, pod: &str) {
     let _ = socket.set_read_timeout(None);
-    // Only its way to receive is used, which gives the sender and needs no uninitialised memory.
+    // Converted only for `recv_from`, which returns the sender without requiring an uninitialized buffer.
     let socket = UdpSocket::from(socket);
     let mut buffer = [0; 256];
     while let Ok((length, peer)) = socket.recv_from(&mut buffer) {
@@ -135,7 +140,7 @@ fn answer_inits(socket: Socket, pod: &str) {
     }
 }
 
-/// A raw IPv4 socket shows the IP header too.
+/// Strips the IP header, which raw IPv4 sockets include and raw IPv6 sockets do not.
 fn without_ip_header(bytes: &[u8], peer: IpAddr) -> &[u8] {
     match peer {
         IpAddr::V4(_) => bytes.get(usize::from(bytes[0] & 0x0f) * 4..).unwrap_or_default(),
@@ -143,7 +148,7 @@ fn without_ip_header(bytes: &[u8], peer: IpAddr) -> &[u8] {
     }
 }
 
-/// An INIT (1) or INIT ACK (2) chunk, with a state cookie if there is a text.
+/// Builds an INIT (`kind` 1) or INIT ACK (`kind` 2) chunk, with a state cookie unless `cookie` is empty.
 pub fn init(kind: u8, cookie: &[u8]) -> Vec<u8> {
     let mut chunk = vec![kind, 0, 0, 20];
     chunk.extend(0x0f1e_2d3c_u32.to_be_bytes());
@@ -161,7 +166,7 @@ pub fn init(kind: u8, cookie: &[u8]) -> Vec<u8> {
     chunk
 }
 
-/// A packet from one port to another, with a verification tag.
+/// Builds an SCTP packet from its ports, verification tag and one chunk.
 pub fn packet((from, to): (u16, u16), tag: u32, chunk: &[u8]) -> Vec<u8> {
     let mut packet = [from.to_be_bytes(), to.to_be_bytes()].concat();
     packet.extend(tag.to_be_bytes());
@@ -172,13 +177,13 @@ pub fn packet((from, to): (u16, u16), tag: u32, chunk: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Castagnoli's CRC (RFC 9260, appendix A): conntrack passes over packets with a wrong one.
+/// Computes the CRC32c checksum (RFC 9260, appendix A). conntrack ignores packets with an invalid checksum.
 fn crc32c(bytes: &[u8]) -> u32 {
     let step = |crc: u32, _| if crc & 1 == 1 { (crc >> 1) ^ 0x82f6_3b78 } else { crc >> 1 };
     !bytes.iter().fold(u32::MAX, |crc, byte| (0..8).fold(crc ^ u32::from(*byte), step))
 }
 
 #[test]
-fn the_checksum_is_castagnolis() {
+fn crc32c_matches_check_value() {
     assert_eq!(crc32c(b"123456789"), 0xe306_9283);
 }

@@ -1,8 +1,8 @@
-//! The contract of the data planes as a table: objects, a packet, and where it ends. Every plane is held to every case, with
-//! IPv4 and with IPv6.
+//! The data plane contract, as a table of Services, packets and expected outcomes. Every data plane must pass every
+//! case over both IPv4 and IPv6.
 //!
-//! The node of the tests is `node1` in zone `a` with `pod1`; `pod2` is said to be on `node2` in zone `b`, though the same
-//! kernel reaches it. The rules are kube-proxy's, and what users of it wait for.
+//! The node under test is `node1` in zone `a`, which hosts `pod1`. `pod2` is declared to be on `node2` in zone `b`,
+//! although it is attached to the same kernel. The expected outcomes follow kube-proxy's behaviour.
 
 use super::net::{Net, PATIENCE, SILENCE};
 use super::{ask, endpoint, facts, service};
@@ -11,69 +11,70 @@ use fairlead_agent::plan::{Family, NodeFacts};
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 use std::collections::BTreeSet;
 
-/// Who asks.
+/// The sender of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Asker {
-    /// The pod of this node.
+    /// The pod on the node under test.
     Pod1,
-    /// The other pod.
+    /// The pod that is declared to be on another node.
     Pod2,
-    /// The node itself.
+    /// The node under test.
     Node,
-    /// A host outside of the cluster.
+    /// A host outside the cluster.
     Out,
 }
 
-/// What is asked.
+/// The Service address that a packet is sent to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum To {
-    /// The service's ClusterIP at its port.
+    /// The ClusterIP, at the Service's port.
     ClusterIp,
-    /// Another port of it.
+    /// The ClusterIP, at the given port.
     ClusterIpAt(u16),
-    /// The node's address at the service's NodePort.
+    /// The node's address, at the Service's NodePort.
     NodePort,
-    /// The load balancer's address.
+    /// The load balancer IP.
     LoadBalancer,
-    /// The external address.
+    /// The external IP.
     External,
 }
 
-/// Where it ends.
+/// The expected outcome of a packet. Pods are identified by number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// At these pods, each in turn, who see the client.
+    /// Traffic is balanced over these pods, which see the client's address, except that a pod that reaches itself sees
+    /// the node's.
     Sees(&'static [u8]),
-    /// At these pods, who see the node in the client's place.
+    /// Traffic is balanced over these pods, which see the node's address.
     Masked(&'static [u8]),
-    /// At one and the same of these pods each time.
+    /// Every connection reaches the same one of these pods.
     Stays(&'static [u8]),
-    /// It is refused at once.
+    /// The connection is refused immediately.
     Refused,
-    /// Nothing answers.
+    /// The packet is dropped without a response.
     Silence,
 }
 
-/// A service and what becomes of packets to it.
+/// A Service and the expected outcomes of packets sent to it.
 pub struct Row {
-    /// What it shows.
+    /// The description shown when a case fails.
     pub name: &'static str,
-    /// The service.
+    /// The Service.
     pub item: ServiceItem,
-    /// Its endpoints.
+    /// The Service's endpoints.
     pub endpoints: Vec<Endpoint>,
-    /// The protocol of its port and of the packets.
+    /// The protocol of the Service's port and of the packets.
     pub protocol: Protocol,
-    /// The packets.
+    /// The cases: sender, destination and expected outcome.
     pub packets: Vec<(Asker, To, End)>,
 }
 
-/// Facts of the node.
+/// Returns the facts of the node under test.
 pub fn node() -> NodeFacts {
     NodeFacts { node_ips: vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()], ..facts("node1") }
 }
 
-/// Pod number one or two, with an endpoint in each family.
+/// Returns the IPv4 and IPv6 endpoints of pod 1 or pod 2.
 fn pod(number: u8, ports: &[&str]) -> Vec<Endpoint> {
     let (host, zone) = if number == 1 { ("node1", "a") } else { ("node2", "b") };
     [format!("10.244.{number}.2"), format!("fd00:244:{number}::2")]
@@ -117,7 +118,7 @@ impl Table {
         self.0.push(Row { name, item, endpoints, protocol: Protocol::Tcp, packets: packets.to_vec() });
     }
 
-    /// The row before, by another protocol.
+    /// Adds a copy of the previous row that uses `protocol`.
     fn again(&mut self, name: &'static str, protocol: Protocol) {
         let row = self.0.last().unwrap();
         let (mut item, mut endpoints) = (row.item.clone(), row.endpoints.clone());
@@ -141,7 +142,7 @@ impl Table {
     }
 }
 
-/// The table.
+/// Returns all rows of the contract.
 pub fn table() -> Vec<Row> {
     use Asker::{Node, Out, Pod1, Pod2};
     use End::{Masked, Refused, Sees, Silence, Stays};
@@ -171,10 +172,10 @@ pub fn table() -> Vec<Row> {
             ],
         ),
     );
-    table.again("a ClusterIP by UDP", Protocol::Udp);
-    table.again("a ClusterIP by SCTP", Protocol::Sctp);
+    table.again("a ClusterIP over UDP", Protocol::Udp);
+    table.again("a ClusterIP over SCTP", Protocol::Sctp);
     table.row(
-        "one endpoint, itself",
+        "a single endpoint, including hairpin traffic",
         |_| {},
         (pods(&[1]), &[(Pod1, ClusterIp, Sees(&[1])), (Pod2, ClusterIp, Sees(&[1]))]),
     );
@@ -183,15 +184,15 @@ pub fn table() -> Vec<Row> {
         |_| {},
         (vec![], &[(Pod1, ClusterIp, Refused), (Node, ClusterIp, Refused), (Out, ClusterIp, Refused)]),
     );
-    table.again("no endpoint by UDP", Protocol::Udp);
-    table.again("no endpoint by SCTP", Protocol::Sctp);
+    table.again("no endpoint over UDP", Protocol::Udp);
+    table.again("no endpoint over SCTP", Protocol::Sctp);
     table.row(
         "an endpoint that is not ready",
         |_| {},
         (changed(pods(both), |one| (one.ready, one.serving) = (false, false)), &[(Pod1, ClusterIp, Refused)]),
     );
     table.row(
-        "a ready endpoint beside one that is not",
+        "one ready and one unready endpoint",
         |_| {},
         (
             changed(pods(both), |one| one.ready = one.node_name == "node1"),
@@ -199,12 +200,12 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "terminating endpoints serve while no other does",
+        "fallback to terminating endpoints",
         |_| {},
         (changed(pods(both), |one| (one.ready, one.terminating) = (false, true)), &[(Pod1, ClusterIp, Sees(both))]),
     );
     table.row(
-        "a terminating endpoint gets nothing new",
+        "a terminating endpoint gets no new connections",
         |_| {},
         (
             changed(pods(both), |one| {
@@ -214,12 +215,12 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "a client stays with its endpoint",
+        "session affinity",
         |item| item.affinity_seconds = 60,
         (pods(both), &[(Pod1, ClusterIp, Stays(both)), (Node, ClusterIp, Stays(both)), (Out, ClusterIp, Stays(both))]),
     );
-    table.again("a client stays with its endpoint by UDP", Protocol::Udp);
-    table.again("a client stays with its endpoint by SCTP", Protocol::Sctp);
+    table.again("session affinity over UDP", Protocol::Udp);
+    table.again("session affinity over SCTP", Protocol::Sctp);
     table.row(
         "internal policy Local",
         |item| item.internal_local = true,
@@ -251,7 +252,7 @@ pub fn table() -> Vec<Row> {
         );
     }
     table.row(
-        "what is preferred is not there",
+        "PreferSameZone without an endpoint in the zone",
         |item| item.traffic_distribution = "PreferSameZone".into(),
         (pods(&[2]), &[(Pod1, ClusterIp, Sees(&[2]))]),
     );
@@ -286,8 +287,8 @@ pub fn table() -> Vec<Row> {
             ],
         ),
     );
-    table.again("a NodePort by UDP, external policy Local", Protocol::Udp);
-    table.again("a NodePort by SCTP, external policy Local", Protocol::Sctp);
+    table.again("a NodePort over UDP, external policy Local", Protocol::Udp);
+    table.again("a NodePort over SCTP, external policy Local", Protocol::Sctp);
     table.row(
         "a NodePort, external policy Local, no local endpoint",
         local("NodePort"),
@@ -302,7 +303,7 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "external policy Local, the local one terminates",
+        "external policy Local, terminating local endpoint",
         local("NodePort"),
         (
             changed(pods(both), |one| {
@@ -332,8 +333,8 @@ pub fn table() -> Vec<Row> {
             ],
         ),
     );
-    table.again("a load balancer by UDP", Protocol::Udp);
-    table.again("a load balancer by SCTP", Protocol::Sctp);
+    table.again("a load balancer over UDP", Protocol::Udp);
+    table.again("a load balancer over SCTP", Protocol::Sctp);
     table.row(
         "a load balancer without endpoints",
         kind("LoadBalancer"),
@@ -358,7 +359,7 @@ pub fn table() -> Vec<Row> {
         (pods(&[2]), &[(Out, LoadBalancer, Silence), (Pod1, LoadBalancer, Sees(&[2]))]),
     );
     table.row(
-        "source ranges that admit",
+        "source ranges that include the client",
         |item| {
             item.r#type = "LoadBalancer".into();
             item.load_balancer_source_ranges =
@@ -376,7 +377,7 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "source ranges that do not",
+        "source ranges that exclude the client",
         |item| {
             item.r#type = "LoadBalancer".into();
             item.load_balancer_source_ranges = ["10.9.0.0/16", "192.0.2.3/32", "fd99::/48"].map(String::from).to_vec();
@@ -384,7 +385,7 @@ pub fn table() -> Vec<Row> {
         (pods(both), &[(Out, LoadBalancer, Silence), (Out, NodePort, Silence), (Out, ClusterIp, Masked(both))]),
     );
     table.row(
-        "an external address",
+        "an external IP",
         |item| item.external_ips = vec![String::new()],
         (
             pods(both),
@@ -397,12 +398,12 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "an external address without endpoints",
+        "an external IP without endpoints",
         |item| item.external_ips = vec![String::new()],
         (vec![], &[(Out, External, Refused)]),
     );
     table.row(
-        "an external address, external policy Local",
+        "an external IP, external policy Local",
         |item| {
             item.external_ips = vec![String::new()];
             item.external_local = true;
@@ -410,7 +411,7 @@ pub fn table() -> Vec<Row> {
         (pods(both), &[(Out, External, Sees(&[1])), (Pod2, External, Sees(both))]),
     );
     table.row(
-        "an endpoint of weight 0 gets nothing new",
+        "an endpoint of weight 0 gets no new connections",
         |_| {},
         (
             changed(pods(both), |one| one.weight = (one.node_name == "node1").then_some(0)),
@@ -418,16 +419,16 @@ pub fn table() -> Vec<Row> {
         ),
     );
     table.row(
-        "endpoints of other weights",
+        "endpoints with different weights",
         |_| {},
         (
             changed(pods(both), |one| one.weight = (one.node_name == "node1").then_some(2)),
             &[(Pod1, ClusterIp, Sees(both)), (Out, ClusterIp, Masked(both))],
         ),
     );
-    // The first by name, and what it claims is the first row's.
+    // This Service sorts first by name and lists the first row's ClusterIPs as its load balancer IPs.
     table.row(
-        "a ClusterIP stays with its service, whoever claims it",
+        "another Service cannot take over a ClusterIP",
         |item| {
             item.name = "a".into();
             item.load_balancer_ips = vec!["10.96.1.1".into(), "fd00:96::1:1".into()];
@@ -437,7 +438,7 @@ pub fn table() -> Vec<Row> {
     table.0
 }
 
-/// The address and port that a packet goes to.
+/// Returns the socket address of a destination of the Service in row `number`, counting from 1.
 pub fn target(number: usize, to: To, family: Family) -> String {
     let v4 = family == Family::V4;
     let (address, port) = match to {
@@ -453,7 +454,7 @@ pub fn target(number: usize, to: To, family: Family) -> String {
     if v4 { format!("{address}:{port}") } else { format!("[{address}]:{port}") }
 }
 
-/// What a pod answers to a client that it sees as itself, or as the node.
+/// Returns the response that `pod` should send: its name and the source address that it sees.
 fn answer(from: Asker, pod: u8, family: Family, masked: bool) -> String {
     let v4 = family == Family::V4;
     let itself = matches!((from, pod), (Asker::Pod1, 1) | (Asker::Pod2, 2));
@@ -472,7 +473,7 @@ fn answer(from: Asker, pod: u8, family: Family, masked: bool) -> String {
     format!("pod{pod} {seen}")
 }
 
-/// Sends every packet of the table through a real kernel; gives what went wrong, and how many cases there were.
+/// Sends every packet of the table through a real kernel. Returns the failures and the number of cases.
 pub fn hold(net: &Net) -> (Vec<String>, usize) {
     let (mut wrong, mut count) = (Vec::new(), 0);
     ask::serve(net);
@@ -504,7 +505,7 @@ fn one(net: &Net, (from, protocol, to): (Asker, Protocol, &str), (end, family): 
     };
     let limit = match end {
         End::Silence | End::Refused => SILENCE,
-        // Where an answer is due, a SYN that met a TIME_WAIT may come again.
+        // Allow time to retransmit a SYN that hit a TIME_WAIT entry.
         _ => PATIENCE,
     };
     let answers = ask::ask(net, limit, (name, protocol, to), times);

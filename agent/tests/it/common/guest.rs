@@ -1,12 +1,14 @@
-//! Runs a test inside a user-mode kernel that has what this host's kernel may lack: the same test of the same binary, told
-//! by its environment that it is inside. A host without the user-mode kernel fails, and says what to install.
+//! Runs a test in a User-mode Linux guest, which has kernel features that the host may lack.
+//!
+//! The guest runs the same test of the same binary, with an environment variable that marks it as the guest. If
+//! User-mode Linux is missing, the test fails and names the package to install.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 const INSIDE: &str = "FAIRLEAD_TEST_INSIDE";
 
-/// Runs `work` in a guest, as the current test, for at most `limit` seconds.
+/// Runs `work` by re-executing the current test in a guest, for at most `timeout_seconds`.
 pub fn inside(limit: u32, work: impl FnOnce()) {
     if std::env::var_os(INSIDE).is_some() {
         return work();
@@ -21,7 +23,7 @@ pub fn inside(limit: u32, work: impl FnOnce()) {
         .output()
         .unwrap_or_else(|error| panic!("{}: {error}", script.display()));
     let (said, complained) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "in the guest, {}:\n{said}\n{complained}", output.status);
+    assert!(output.status.success(), "the test failed in the guest ({}):\n{said}\n{complained}", output.status);
     assert!(said.contains("1 passed"), "the guest ran no test:\n{said}");
     print!("{said}");
 }

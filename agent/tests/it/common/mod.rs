@@ -1,4 +1,4 @@
-//! What several tests need: views of services made in a line each, and facts of a node.
+//! Shared test fixtures: builders for Services, endpoints, views and node facts.
 
 pub mod agent;
 pub mod ask;
@@ -19,7 +19,7 @@ use fairlead_proto::v1::{
 };
 use fairlead_proto::view::NodeView;
 
-/// Facts of a node whose pods are 10.244.0.0/16.
+/// Returns the facts of a node in a cluster whose pod networks are 10.244.0.0/16 and fd00:244::/32.
 pub fn facts(node: &str) -> NodeFacts {
     NodeFacts {
         node_name: node.into(),
@@ -33,7 +33,8 @@ pub fn facts(node: &str) -> NodeFacts {
     }
 }
 
-/// `name` in namespace `default`, with ports like "80/TCP", "http:80/TCP" or "http:80:30080/TCP".
+/// Returns a ClusterIP Service in the `default` namespace. Ports are written as "80/TCP", "http:80/TCP" or, with a
+/// NodePort, "http:80:30080/TCP".
 pub fn service(name: &str, ip: &str, ports: &[&str]) -> ServiceItem {
     ServiceItem {
         namespace: "default".into(),
@@ -63,7 +64,7 @@ fn port(text: &str) -> ServicePort {
     }
 }
 
-/// A ready endpoint on a node, serving "name:port/protocol"s.
+/// Returns a ready endpoint on `node`. Ports are written as for [`service`].
 pub fn endpoint(address: &str, node: &str, ports: &[&str]) -> Endpoint {
     Endpoint {
         address: address.into(),
@@ -82,7 +83,7 @@ pub fn endpoint(address: &str, node: &str, ports: &[&str]) -> Endpoint {
     }
 }
 
-/// A whole view as one delta.
+/// Returns a delta that contains a complete view of `services`.
 pub fn full(revision: u64, services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeDelta {
     let group = |(service, endpoints): &(ServiceItem, Vec<Endpoint>)| ServiceEndpoints {
         namespace: service.namespace.clone(),
@@ -99,7 +100,7 @@ pub fn full(revision: u64, services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeDel
     }
 }
 
-/// What becomes of endpoints of a service in namespace default.
+/// Returns the endpoint changes of one Service in the `default` namespace, for use in a [`NodeDelta`].
 pub fn changed(service: &str, remove: &[EndpointRef], upsert: &[Endpoint]) -> Vec<ServiceEndpoints> {
     vec![ServiceEndpoints {
         namespace: "default".into(),
@@ -109,17 +110,17 @@ pub fn changed(service: &str, remove: &[EndpointRef], upsert: &[Endpoint]) -> Ve
     }]
 }
 
-/// A view's rules for iptables.
+/// Compiles a view for the iptables data plane.
 pub fn iptables(view: &NodeView, facts: &NodeFacts) -> Desired<IptablesPlane> {
     compile(view, facts)
 }
 
-/// Rules of services for IPVS, on the contract's node.
+/// Compiles Services for the IPVS data plane, with the node facts of the contract tests.
 pub fn compile_ipvs(services: &[(ServiceItem, Vec<Endpoint>)]) -> Desired<IpvsPlane> {
     compile(&view(services), &cases::node())
 }
 
-/// A view of services with their endpoints.
+/// Returns a view that contains `services` and their endpoints.
 pub fn view(services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeView {
     let mut view = NodeView::default();
     view.fold(&full(1, services)).unwrap();

@@ -1,4 +1,4 @@
-//! A kernel in memory that is slow, and refuses, as told.
+//! An in-memory kernel with configurable delays and failures.
 
 use fairlead_agent::kernel::model::Model;
 use fairlead_agent::kernel::{Kernel, KernelError, Notice};
@@ -8,32 +8,32 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The model, slow and moody.
+/// Wraps the iptables [`Model`] to inject delays and failures and to record calls.
 #[derive(Default)]
 pub struct Moody {
-    /// The model.
+    /// The kernel state.
     pub model: Model,
-    /// How long a batch takes.
+    /// How long each batch takes, in milliseconds.
     pub execute_ms: AtomicU64,
-    /// How long a reading takes, after it has read.
+    /// How long each read waits after taking its snapshot, in milliseconds.
     pub observe_ms: AtomicU64,
-    /// So many of the next batches are refused.
+    /// The number of upcoming batches to reject.
     pub refuse: AtomicU32,
-    /// Readings fail.
+    /// If set, reads fail.
     pub unreadable: AtomicBool,
-    /// Readings begun.
+    /// The number of reads started.
     pub readings: AtomicU32,
-    /// What it executed.
+    /// The batches executed so far, excluding rejected ones.
     pub batches: Mutex<Vec<Vec<Op>>>,
-    /// It tells of changes by others …
+    /// Whether [`Kernel::watch`] offers notifications of changes by other programs.
     pub tells: bool,
-    /// … here; without it, it doesn't any more.
+    /// The callback registered by [`Kernel::watch`]. Clearing it simulates the end of notifications.
     pub notice: Mutex<Option<Notice>>,
 }
 
 impl Kernel<IptablesPlane> for Moody {
     fn mode(&self) -> &'static str {
-        "moody"
+        "fake"
     }
 
     fn observe(&self) -> Result<Observed, KernelError> {

@@ -1,4 +1,4 @@
-//! A kernel and what it was told to hold, in any plane.
+//! Programs a kernel directly from a list of Services, for any data plane.
 
 use super::view;
 use fairlead_agent::kernel::Kernel;
@@ -8,16 +8,17 @@ use fairlead_proto::v1::{Endpoint, ServiceItem};
 /// Services with their endpoints.
 pub type Services = [(ServiceItem, Vec<Endpoint>)];
 
-/// A kernel and what it was told to hold.
+/// A kernel together with its desired state.
 pub struct Programmed<P: Plane> {
-    /// The kernel.
+    /// The kernel being programmed.
     pub kernel: Box<dyn Kernel<P>>,
-    /// What it should hold.
+    /// The state that the kernel should have.
     pub desired: Desired<P>,
 }
 
 impl<P: Plane> Programmed<P> {
-    /// From what the kernel holds, as at an agent's start.
+    /// Programs `services` the way a starting agent does: diffs against the kernel's current state, then deletes stale
+    /// flows.
     pub fn start(kernel: impl Kernel<P> + 'static, facts: NodeFacts, services: &Services) -> Self {
         let desired = compile(&view(services), &facts);
         let mut plane = Self { kernel: Box::new(kernel), desired };
@@ -26,7 +27,7 @@ impl<P: Plane> Programmed<P> {
         plane
     }
 
-    /// Reads the kernel and changes what differs.
+    /// Reads the kernel and applies a full diff.
     pub fn whole(&mut self) {
         let observed = self.kernel.observe().unwrap();
         P::adopt(&mut self.desired, &observed);
@@ -34,24 +35,24 @@ impl<P: Plane> Programmed<P> {
         self.holds();
     }
 
-    /// By the changes alone, as at a new view.
+    /// Applies an incremental update, as for a new view, and verifies the result. Returns the executed operations.
     pub fn step(&mut self, services: &Services) -> Vec<P::Op> {
         let ops = self.change(services);
         self.holds();
         ops
     }
 
-    /// The same, without a look at the kernel after it.
+    /// Like [`Self::update`], but does not read the kernel afterwards.
     pub fn change(&mut self, services: &Services) -> Vec<P::Op> {
         let step = self.desired.update_all(&view(services));
-        assert!(step.complete, "services are all that changed");
+        assert!(step.complete, "a change to Services alone must not need a full diff");
         self.kernel.execute(&step.ops).unwrap();
         step.ops
     }
 
-    /// The kernel holds what is desired.
+    /// Asserts that the kernel matches the desired state.
     pub fn holds(&self) {
         let ops = P::diff(&self.kernel.observe().unwrap(), &self.desired, Style::Edit);
-        assert!(ops.is_empty(), "differs:\n{}", ops.iter().map(|op| format!("{op}\n")).collect::<String>());
+        assert!(ops.is_empty(), "the kernel differs from the desired state:\n{}", ops.iter().map(|op| format!("{op}\n")).collect::<String>());
     }
 }

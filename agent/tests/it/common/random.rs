@@ -1,10 +1,10 @@
-//! Random views, and the deltas between them.
+//! Proptest strategies for views, and the delta between two views.
 
 use fairlead_proto::v1::{Endpoint, EndpointPort, EndpointRef, NodeDelta, ServiceEndpoints, ServiceItem, ServicePort};
 use fairlead_proto::view::{NodeView, endpoint_id};
 use proptest::prelude::*;
 
-/// A service out of a few names and addresses, so that sequences meet the same ones again; None = not there.
+/// Generates a Service with endpoints. Names and addresses come from a small set, so that successive views overlap.
 pub fn any_service() -> impl Strategy<Value = (ServiceItem, Vec<Endpoint>)> {
     let kinds = prop::sample::select(vec!["ClusterIP", "NodePort", "LoadBalancer"]);
     let flags = (any::<bool>(), any::<bool>(), prop::sample::select(vec![0_u32, 60]), any::<bool>());
@@ -44,7 +44,7 @@ pub fn any_service() -> impl Strategy<Value = (ServiceItem, Vec<Endpoint>)> {
     )
 }
 
-/// An endpoint out of a few, in any state.
+/// Generates an endpoint from a small set of addresses, in any readiness state.
 pub fn any_endpoint() -> impl Strategy<Value = Endpoint> {
     let state = prop::sample::select(vec![
         (true, true, false),
@@ -75,15 +75,15 @@ pub fn any_endpoint() -> impl Strategy<Value = Endpoint> {
     )
 }
 
-/// A view of a few such services.
+/// Generates a view of up to four Services.
 pub fn any_view() -> impl Strategy<Value = NodeView> {
     prop::collection::vec(any_service(), 0..5).prop_map(|services| {
-        // A name twice: the last one counts, as in an upsert; its endpoints are of all.
+        // If a name repeats, the last Service wins, as in an upsert, and the endpoints are merged.
         super::view(&services)
     })
 }
 
-/// The delta between two views, as a server might send it.
+/// Returns a delta from `old` to `new`, as a server might send it.
 pub fn between(old: &NodeView, new: &NodeView, (from, to): (u64, u64)) -> NodeDelta {
     let mut delta = NodeDelta { from: Some(from), to, ..NodeDelta::default() };
     delta.remove_services =

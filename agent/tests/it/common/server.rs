@@ -1,4 +1,4 @@
-//! A server of the test's own, which shows what agents say and sends what the test wants.
+//! A mock sync server that lets a test receive the agent's messages and send its own.
 
 use fairlead_proto::v1::node_sync_server::{NodeSync, NodeSyncServer};
 use fairlead_proto::v1::{
@@ -12,13 +12,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// One stream, at the server's end.
+/// The server side of an agent's sync stream.
 pub struct Stream {
-    /// What it said first.
+    /// The agent's first message.
     pub hello: Hello,
-    /// What it says.
+    /// The agent's subsequent messages.
     pub inbound: mpsc::Receiver<Kind>,
-    /// Pod reports that came while an acknowledgement was waited for: their order is not fixed.
+    /// Pod reports that arrived while waiting for an acknowledgement; the two can arrive in either order.
     passed: Vec<PodReadiness>,
     outbound: mpsc::Sender<Result<ServerMessage, Status>>,
 }
@@ -42,22 +42,22 @@ impl Stream {
     }
 
     pub async fn next(&mut self) -> Kind {
-        tokio::time::timeout(PATIENCE, self.inbound.recv()).await.expect("a message in time").expect("an open stream")
+        tokio::time::timeout(PATIENCE, self.inbound.recv()).await.expect("timed out waiting for a message").expect("the agent closed the stream")
     }
 
-    /// The next acknowledgement; other messages are passed over.
+    /// Returns the revision of the next acknowledgement. Buffers pod reports and discards other messages.
     pub async fn applied(&mut self) -> u64 {
         loop {
             match self.next().await {
                 Kind::Applied(applied) => return applied.revision,
-                Kind::Failed(failed) => panic!("failed: {}", failed.error),
+                Kind::Failed(failed) => panic!("the agent failed to apply a revision: {}", failed.error),
                 Kind::PodStatus(report) => self.passed.extend(report.pods),
                 _ => {}
             }
         }
     }
 
-    /// The next report of a pod that `wanted` accepts.
+    /// Returns the next report for the pod `name` that satisfies `predicate`.
     pub async fn report(&mut self, name: &str, wanted: impl Fn(&PodReadiness) -> bool) -> PodReadiness {
         let fits = |pod: &PodReadiness| pod.name == name && wanted(pod);
         if let Some(index) = self.passed.iter().position(fits) {
@@ -99,7 +99,7 @@ impl NodeSync for Service {
     }
 }
 
-/// A server: its address, and the streams that come.
+/// Starts a mock server. Returns its address and a receiver of incoming streams.
 pub async fn server() -> (String, mpsc::Receiver<Stream>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -111,7 +111,7 @@ pub async fn server() -> (String, mpsc::Receiver<Stream>) {
     (address, received)
 }
 
-/// A server that takes streams, keeps their connections alive, and never answers.
+/// Starts a server that accepts streams and keeps their connections alive but never responds. Returns its address.
 pub async fn mute() -> String {
     struct Mute;
     #[tonic::async_trait]
@@ -129,6 +129,7 @@ pub async fn mute() -> String {
     address
 }
 
+/// Waits for an agent to open a stream.
 pub async fn stream(streams: &mut mpsc::Receiver<Stream>) -> Stream {
-    tokio::time::timeout(PATIENCE, streams.recv()).await.expect("a stream in time").unwrap()
+    tokio::time::timeout(PATIENCE, streams.recv()).await.expect("timed out waiting for a stream").unwrap()
 }

@@ -1,4 +1,4 @@
-//! 100,000 new connections through a real kernel, and whether each endpoint got its share.
+//! Sends 100,000 new flows through a real kernel and checks that they are distributed by weight.
 
 use super::cases;
 use super::net::{Net, PATIENCE, sh};
@@ -15,14 +15,14 @@ use std::time::{Duration, Instant};
 const CONNECTIONS: u32 = 100_000;
 const WEIGHTS: [u32; 4] = [1, 2, 3, 4];
 
-/// One endpoint at a pod's port, with a weight.
+/// Returns a UDP endpoint on pod number `pod` with the given port and weight.
 pub fn at(pod: usize, port: u16, weight: u32) -> Endpoint {
     let node = format!("node{pod}");
     let one = endpoint(&format!("10.244.{pod}.2"), &node, &[&format!("dns:{port}/UDP")]);
     Endpoint { weight: Some(weight), pod_name: format!("pod{pod}-{port}"), ..one }
 }
 
-/// New connections of many clients, counted where they arrive.
+/// Sends [`CONNECTIONS`] new flows to the Service and returns how many arrived at each endpoint.
 fn shares(net: &Net) -> Vec<u32> {
     let counts: Arc<[AtomicU32; 4]> = Arc::default();
     for (index, (pod, port)) in
@@ -39,7 +39,7 @@ fn shares(net: &Net) -> Vec<u32> {
     }
     let all = || counts.iter().map(|count| count.load(Ordering::Relaxed)).sum::<u32>();
     sh(&format!("ip -n {} addr add 192.0.2.3/24 dev eth0", net.name("out")));
-    // Each from a source of its own: a source that comes again is the same flow, and no new draw.
+    // Use a distinct source for each packet: a repeated source belongs to an existing flow and is not balanced again.
     let source = |index: u32| {
         let address = Ipv4Addr::new(192, 0, 2, if index < CONNECTIONS / 2 { 2 } else { 3 });
         (address, u16::try_from(10_000 + index % (CONNECTIONS / 2)).unwrap())
@@ -47,7 +47,7 @@ fn shares(net: &Net) -> Vec<u32> {
     let sent = net.inside("out", || {
         let (mut sent, mut lost) = (0, 0);
         for first in (0..CONNECTIONS).step_by(100) {
-            // Few at once, or a queue would drop some.
+            // Send small batches so that no queue overflows.
             let sockets: Vec<UdpSocket> =
                 (first..first + 100).map(|index| UdpSocket::bind(source(index)).unwrap()).collect();
             for socket in &sockets {
@@ -69,7 +69,7 @@ fn shares(net: &Net) -> Vec<u32> {
     counts.iter().map(|count| count.load(Ordering::Relaxed)).collect()
 }
 
-/// Pearson's χ² of what was seen against the weights.
+/// Returns Pearson's χ² statistic for the observed counts against the weights.
 fn chi_square(seen: &[u32], weights: &[u32]) -> f64 {
     let (total, sum) = (f64::from(seen.iter().sum::<u32>()), f64::from(weights.iter().sum::<u32>()));
     let part = |(seen, weight): (&u32, &u32)| {
@@ -79,7 +79,7 @@ fn chi_square(seen: &[u32], weights: &[u32]) -> f64 {
     seen.iter().zip(weights).map(part).sum()
 }
 
-/// Of 100,000 new connections each endpoint gets its weight's share.
+/// Asserts that each endpoint receives a share of 100,000 new flows that is proportional to its weight.
 pub fn weights_hold<P: Plane>(net: &Net, kernel: impl Kernel<P> + 'static) {
     let endpoints =
         vec![at(1, 9_001, WEIGHTS[0]), at(1, 9_002, WEIGHTS[1]), at(2, 9_001, WEIGHTS[2]), at(2, 9_002, WEIGHTS[3])];
@@ -89,7 +89,8 @@ pub fn weights_hold<P: Plane>(net: &Net, kernel: impl Kernel<P> + 'static) {
     let arrived: u32 = seen.iter().sum();
     assert!(arrived > CONNECTIONS - CONNECTIONS / 100, "{arrived} of {CONNECTIONS} arrived");
     let chi = chi_square(&seen, &WEIGHTS);
-    // Three degrees of freedom: a right kernel exceeds 30.7 once in a million runs, equal shares are at thousands.
+    // With three degrees of freedom, a correct kernel exceeds 30.7 once in a million runs. An unweighted distribution
+    // scores in the thousands.
     assert!(chi < 30.7, "χ² = {chi:.1} for {seen:?} of weights {WEIGHTS:?}");
     println!("χ² = {chi:.1} for {seen:?}");
 }

@@ -1,5 +1,6 @@
-//! The contract without a kernel: every packet of the table traced through what a plane would have a kernel hold. It says
-//! that tracer and compiler agree with the table; what the kernel does is for the kernel's own tests to say.
+//! Checks the data plane contract without a kernel, by tracing every packet of the table through the planned rules.
+//!
+//! This shows that the tracer and the rule compiler agree with the table. The kernel tests cover real kernel behaviour.
 
 use super::cases::{Asker, End, Row, node, table, target};
 use super::{ask, view};
@@ -9,7 +10,7 @@ use fairlead_proto::v1::{Endpoint, ServiceItem};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-/// What a kernel would hold that was empty before.
+/// Returns the state that an empty kernel would have after being programmed with `desired`.
 pub fn held<P: Plane>(desired: &Desired<P>) -> P::Observed {
     let mut observed = P::Observed::default();
     let ops = P::diff(&observed, desired, Style::Edit);
@@ -17,22 +18,22 @@ pub fn held<P: Plane>(desired: &Desired<P>) -> P::Observed {
     observed
 }
 
-/// The table's services.
+/// Returns the Services of the contract table, with their endpoints.
 pub fn services() -> Vec<(ServiceItem, Vec<Endpoint>)> {
     table().into_iter().map(|row| (row.item, row.endpoints)).collect()
 }
 
-/// The same for what a plane would have a kernel hold.
+/// Runs [`trace_cases`] against the rules that data plane `P` plans for the table's Services.
 pub fn hold_intent<P: Plane>() -> (Vec<String>, usize) {
     hold::<P>(&held(&compile::<P>(&view(&services()), &node())))
 }
 
-/// The same for what a kernel holds.
+/// Runs [`trace_cases`] against an observed kernel state.
 pub fn hold<P: Plane>(observed: &P::Observed) -> (Vec<String>, usize) {
     hold_by(|packet| P::trace(observed, &node(), std::slice::from_ref(packet)).remove(0))
 }
 
-/// Follows every packet of the table; gives what went wrong, and how many cases there were.
+/// Traces every packet of the table with `trace_packet`. Returns the failures and the number of cases.
 pub fn hold_by(follow: impl Fn(&Packet) -> Traced) -> (Vec<String>, usize) {
     let rows = table();
     let (mut wrong, mut count) = (Vec::new(), 0);
@@ -63,7 +64,7 @@ pub fn hold_by(follow: impl Fn(&Packet) -> Traced) -> (Vec<String>, usize) {
     (wrong, count)
 }
 
-/// Address of an asker.
+/// Returns the source address of a client.
 pub fn source(from: Asker, family: Family) -> IpAddr {
     let [v4, v6] = match from {
         Asker::Pod1 => ["10.244.1.2", "fd00:244:1::2"],
@@ -79,16 +80,16 @@ fn address(row: &Row, pod: u8, family: Family) -> SocketAddr {
     SocketAddr::new(address.parse().unwrap(), ask::port(row.protocol))
 }
 
-/// Weight of a pod's endpoints.
+/// Returns the weight of a pod's endpoints.
 fn weight(row: &Row, pod: u8) -> f64 {
     let node = format!("node{pod}");
     row.endpoints.iter().find(|one| one.node_name == node).and_then(|one| one.weight).unwrap_or(1).into()
 }
 
-/// The ends that a case's words mean.
+/// Converts a case's expectation to trace outcomes with probabilities. Returns `None` for session affinity.
 fn expected(row: &Row, (from, end): (Asker, End), family: Family) -> Option<Ends> {
     let among = |pods: &[u8], masked: bool| {
-        // A pod that reaches itself must not see its own address.
+        // Hairpin traffic is always masqueraded.
         let itself = |pod: u8| matches!((from, pod), (Asker::Pod1, 1) | (Asker::Pod2, 2));
         let reaches = |pod: u8| trace::End::Reaches {
             destination: address(row, pod, family),
@@ -106,7 +107,7 @@ fn expected(row: &Row, (from, end): (Asker, End), family: Family) -> Option<Ends
     }
 }
 
-/// `None`: any pod, each as likely, seen as whoever.
+/// Compares trace outcomes. If `expected` is `None`, two pods must be equally likely, with or without masquerading.
 fn same(ends: &Ends, expected: &Option<Ends>) -> bool {
     match expected {
         Some(expected) => {
@@ -120,7 +121,7 @@ fn same(ends: &Ends, expected: &Option<Ends>) -> bool {
     }
 }
 
-/// Endpoints reached, with percents.
+/// Returns the endpoints reached, each with its probability in percent.
 fn reached(ends: &Ends) -> Vec<(SocketAddr, u32)> {
     let mut shares = BTreeMap::<SocketAddr, f64>::new();
     for (end, share) in ends {
