@@ -1,4 +1,4 @@
-//! `check` against real servers with TLS, and of this host beside them.
+//! Tests `fairlead check` against real servers with TLS, including the checks of the local host.
 
 use crate::common::{Cluster, FAIRLEAD, eventually, run, text};
 use serde_json::Value;
@@ -9,7 +9,7 @@ fn said(output: &Output) -> String {
     format!("{}{}", text(&output.stdout), text(&output.stderr))
 }
 
-/// Findings as `section: [level] text`.
+/// Parses the JSON report into lines of the form `section: [level] text`.
 fn findings(output: &Output) -> Vec<String> {
     let value: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(output)));
     let word = |value: &Value| value.as_str().unwrap().to_owned();
@@ -32,13 +32,14 @@ fn as_user(cluster: &Cluster, config: &Path, args: &[&str]) -> Output {
 }
 
 #[test]
-fn a_cluster_is_checked_from_its_servers_to_its_nodes() {
+fn checks_servers_certificates_tokens_and_nodes() {
     let mut cluster = Cluster::start_secure(3, &[]);
     let _agent = cluster.agent("w1");
-    let found = eventually("all is well", || {
+    let found = eventually("the check passes", || {
         let output = cluster.run(&["check", "-o", "json"], "");
         let found = findings(&output);
-        // The end of the node's certificate comes with its first heartbeat, and a member is asked when it has told its address.
+        // The node's certificate expiry arrives with its first heartbeat, and a member is queried only after it has
+        // published its address.
         let begins = |head: &str, says: &str| found.iter().any(|one| one.starts_with(head) && one.contains(says));
         let whole =
             begins("certificates: ", "node w1: ") && ["n1", "n2", "n3"].iter().all(|name| begins("DNS: ", name));
@@ -52,16 +53,16 @@ fn a_cluster_is_checked_from_its_servers_to_its_nodes() {
     }
     has(&found, "servers: [ok]", " leads in term ");
     has(&found, "certificates: [ok]", "this client's: 36");
-    // 30 days within the second in which it was made.
-    let whole =
+    // The node certificate is valid for 30 days, which shows as 29d after its first second.
+    let is_node_expiry =
         |one: &String| ["29d", "30d"].iter().any(|left| *one == format!("certificates: [ok] node w1: {left} left"));
-    assert!(found.iter().any(whole), "{found:#?}");
+    assert!(found.iter().any(is_node_expiry), "{found:#?}");
     has(&found, "tokens: [ok]", "1 in force, none for ever");
     has(&found, "node w1: [ok]", "it serves revision");
     let odd: Vec<_> = found.iter().filter(|one| one.contains("[warn]") || one.contains("[wrong]")).collect();
     assert!(odd.is_empty(), "{odd:#?}");
 
-    // Who may only look is not shown all of it, and told so.
+    // A viewer cannot see everything, and the report notes what is hidden.
     let viewer = cluster.dir.path().join("bob.yaml");
     std::fs::write(&viewer, cluster.ok(&["user", "create", "bob"], "")).unwrap();
     cluster.ok(&["auth", "bind", "user:bob", "--role", "viewer"], "");
@@ -69,7 +70,7 @@ fn a_cluster_is_checked_from_its_servers_to_its_nodes() {
     assert_eq!(output.status.code(), Some(0), "{}", said(&output));
     has(&findings(&output), "tokens: [note]", "they aren't shown: ");
 
-    // A warning is no failure.
+    // A warning does not fail the check.
     cluster.ok(&["token", "create", "--ttl", "0"], "");
     let output = cluster.run(&["check"], "");
     assert_eq!(output.status.code(), Some(0), "{}", said(&output));
@@ -77,7 +78,8 @@ fn a_cluster_is_checked_from_its_servers_to_its_nodes() {
     assert!(text(&output.stdout).contains("(CHECKS.md#tokens)"), "{}", said(&output));
     assert!(text(&output.stdout).ends_with("All is well, with 1 warning.\n"), "{}", said(&output));
 
-    // This host, with the servers' clocks; it has their ports, and more may be wrong with it.
+    // The host check compares clocks with the servers. Its exit code is ignored: the servers occupy ports on this host,
+    // and other checks may fail too.
     let admin = cluster.admin.clone().unwrap();
     let output = as_user(&cluster, &admin, &["check", "--pre", "--role", "agent", "-o", "json"]);
     let host = findings(&output);
@@ -85,7 +87,7 @@ fn a_cluster_is_checked_from_its_servers_to_its_nodes() {
     has(&host, "data plane: ", "mode nftables");
 
     cluster.servers[2].as_mut().unwrap().kill_9();
-    let found = eventually("the dead one is named", || {
+    let found = eventually("the dead server is reported", || {
         let output = cluster.run(&["check", "-o", "json"], "");
         let found = findings(&output);
         let named = found.iter().any(|one| one.starts_with("servers: [wrong] n3 doesn't answer the others"));

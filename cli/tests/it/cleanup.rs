@@ -1,6 +1,7 @@
-//! What an agent leaves and what it takes away: stopping removes nothing, `agent cleanup` removes what is ours and nothing else.
-//! Both as a user who isn't root, with the capabilities of the unit (deploy/systemd). Real kernel, in a network namespace.
-//! Needs root, iproute2, iptables, nftables and setpriv (util-linux); without them it fails, it never skips.
+//! Tests that stopping an agent removes no rules, and that `agent cleanup` removes Fairlead's rules and nothing else.
+//!
+//! Both run as a non-root user with the capabilities of the systemd unit (`deploy/systemd`), against the real kernel in
+//! a network namespace. Requires root, iproute2, iptables, nftables and setpriv (util-linux), and fails without them.
 
 use crate::common::{FAIRLEAD, Process, eventually, free_port, install_for_other_users, run, service, text};
 use nix::sys::signal::Signal;
@@ -9,11 +10,11 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-/// Somebody without any right of his own.
+/// The ID of an unprivileged user.
 const USER: &str = "64321";
 const CAPABILITIES: &str = "-all,+net_admin,+net_raw,+net_bind_service";
 
-/// A network namespace with a server, other people's rules, and a place that the user may read.
+/// A network namespace with a server, third-party rules, and a directory that [`USER`] can read.
 struct Host {
     netns: String,
     dir: tempfile::TempDir,
@@ -24,7 +25,7 @@ struct Host {
 
 impl Host {
     fn start(name: &str) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
+        assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
         let netns = format!("flcl{name}{}", std::process::id());
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -76,7 +77,7 @@ impl Host {
         command.arg("--data-dir").arg(dir.path().join("server"));
         let process = Process::start(&mut command, dir.path().join("server.log"));
         let host = Self { netns, dir, program, server, _process: process };
-        eventually("a server", || host.client(&["get", "namespaces"], "").status.success().then_some(()));
+        eventually("the server is ready", || host.client(&["get", "namespaces"], "").status.success().then_some(()));
         host
     }
 
@@ -90,7 +91,7 @@ impl Host {
         run(self.inside(FAIRLEAD).args(["--insecure", "--server", &self.server]).args(args), input)
     }
 
-    /// `fairlead agent …`, as the user.
+    /// Builds a `fairlead agent` command that runs as [`USER`].
     fn agent(&self, mode: &str, more: &[&str]) -> Command {
         let mut command = self.inside("setpriv");
         command.args(["--reuid", USER, "--regid", USER, "--clear-groups", "--no-new-privs"]);
@@ -104,7 +105,7 @@ impl Host {
         command
     }
 
-    /// All that could be ours or somebody else's.
+    /// Dumps the namespace's tables, rules, addresses, routes and links, whoever owns them.
     fn dump(&self) -> Vec<String> {
         let mut all = Vec::new();
         for line in [
@@ -119,7 +120,7 @@ impl Host {
             let mut words = line.split(' ');
             let output = self.inside(words.next().unwrap()).args(words).output().unwrap();
             assert!(output.status.success(), "{line}: {}", text(&output.stderr));
-            // Times and counters are no rules.
+            // Drop timestamps and counters, which change even when the rules do not.
             all.extend(text(&output.stdout).lines().filter(|line| !line.starts_with('#')).map(|line| {
                 let line = line.split(" [").next().unwrap_or(line);
                 line.to_owned()
@@ -138,11 +139,11 @@ impl Drop for Host {
 fn stopping_keeps_and_cleanup_removes(host: &Host, mode: &str) {
     let before = host.dump();
     let mut agent = Process::start(&mut host.agent(mode, &[]), host.dir.path().join(format!("{mode}.log")));
-    // While there is no node, all nodes have it.
-    eventually("the node", || {
+    // Wait for the node first: with no nodes, `--wait=programmed` succeeds trivially.
+    eventually("the node is registered", || {
         text(&host.client(&["get", "nodes", "-o", "wide"], "").stdout).contains(mode).then_some(())
     });
-    let applied = eventually("rules", || {
+    let applied = eventually("the rules are programmed", || {
         let said = host.client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
         said.status.success().then(|| host.dump())
     });
@@ -152,8 +153,8 @@ fn stopping_keeps_and_cleanup_removes(host: &Host, mode: &str) {
     assert_eq!(host.dump(), applied);
 
     agent.signal(Signal::SIGTERM);
-    assert!(agent.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", agent.output());
-    assert_eq!(host.dump(), applied, "stopping removes nothing");
+    assert!(agent.wait(Duration::from_secs(20)).expect("the agent exits").success(), "{}", agent.output());
+    assert_eq!(host.dump(), applied, "stopping the agent must not remove rules");
 
     for _ in 0..2 {
         let said = host.agent(mode, &["cleanup"]).output().unwrap();
@@ -163,7 +164,7 @@ fn stopping_keeps_and_cleanup_removes(host: &Host, mode: &str) {
 }
 
 #[test]
-fn rules_of_a_former_prefix_and_of_the_other_iptables_go() {
+fn removes_rules_of_previous_prefix_and_iptables_backend() {
     let host = Host::start("f");
     let before = host.dump();
     let legacy = host.dir.path().join("legacy");
@@ -181,14 +182,14 @@ fn rules_of_a_former_prefix_and_of_the_other_iptables_go() {
     let serve = |path: String, more: &[&str]| {
         let log = host.dir.path().join(format!("{}.log", more.len()));
         let mut command = host.agent("iptables", more);
-        // Root's is for root; the package makes one for the agent's group.
+        // Only root can use the default lock file. The package creates one for the agent's group.
         command.env("PATH", path).env("XTABLES_LOCKFILE", host.dir.path().join("state/xtables.lock"));
         let agent = Process::start(&mut command, log);
-        // While there is no node, all nodes have it.
-        eventually("the node", || {
+        // Wait for the node first: with no nodes, `--wait=programmed` succeeds trivially.
+        eventually("the node is registered", || {
             text(&host.client(&["get", "nodes", "-o", "wide"], "").stdout).contains("iptables").then_some(())
         });
-        eventually("rules", || {
+        eventually("the rules are programmed", || {
             let said = host.client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
             said.status.success().then_some(())
         });
@@ -196,17 +197,17 @@ fn rules_of_a_former_prefix_and_of_the_other_iptables_go() {
     };
     let stop = |mut agent: Process| {
         agent.signal(Signal::SIGTERM);
-        assert!(agent.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", agent.output());
+        assert!(agent.wait(Duration::from_secs(20)).expect("the agent exits").success(), "{}", agent.output());
     };
     stop(serve(format!("{}:{path}", legacy.display()), &[]));
     assert!(ours("iptables-legacy-save", "KUBE") > 3);
     let agent = serve(path.clone(), &[]);
-    eventually("the other iptables is swept", || (ours("iptables-legacy-save", "KUBE") == 0).then_some(()));
-    assert!(ours("iptables-save", "KUBE") > 3, "what serves stays");
+    eventually("the legacy backend's chains are removed", || (ours("iptables-legacy-save", "KUBE") == 0).then_some(()));
+    assert!(ours("iptables-save", "KUBE") > 3, "the active chains must remain");
     stop(agent);
     let agent = serve(path, &["--chain-prefix", "OTHER"]);
-    eventually("the former prefix is swept", || (ours("iptables-save", "KUBE") == 0).then_some(()));
-    assert!(ours("iptables-save", "OTHER") > 3, "what serves stays");
+    eventually("the previous prefix's chains are removed", || (ours("iptables-save", "KUBE") == 0).then_some(()));
+    assert!(ours("iptables-save", "OTHER") > 3, "the active chains must remain");
     stop(agent);
     let said = host.agent("iptables", &["--chain-prefix", "OTHER", "cleanup"]).output().unwrap();
     assert!(said.status.success(), "{}", text(&said.stderr));
@@ -214,18 +215,18 @@ fn rules_of_a_former_prefix_and_of_the_other_iptables_go() {
 }
 
 #[test]
-fn stopping_keeps_and_cleanup_removes_nftables() {
+fn stop_keeps_and_cleanup_removes_nftables_rules() {
     stopping_keeps_and_cleanup_removes(&Host::start("n"), "nftables");
 }
 
 #[test]
-fn stopping_keeps_and_cleanup_removes_iptables() {
+fn stop_keeps_and_cleanup_removes_iptables_rules() {
     stopping_keeps_and_cleanup_removes(&Host::start("i"), "iptables");
 }
 
-/// Root in a container that lacks the capability is told so, too.
+/// The error also applies to root, for example in a container that lacks the capability.
 #[test]
-fn without_the_capability_it_says_what_is_missing() {
+fn reports_missing_net_admin_capability() {
     for mode in ["nftables", "iptables", "ipvs"] {
         let mut command = Command::new("setpriv");
         command.args(["--bounding-set", "-net_admin", FAIRLEAD, "--insecure", "--server", "127.0.0.1:9", "agent"]);

@@ -1,5 +1,5 @@
-//! The client's verbs as a user runs them, against servers that misbehave on demand: request ids, retries, unknown
-//! outcomes, exit codes, and what is printed where.
+//! Runs the CLI's commands against mock servers with injected failures. Covers request IDs, retries, unknown outcomes,
+//! exit codes, and what goes to stdout and stderr.
 
 use crate::mock::{Mock, Ran, Reaction, fairlead, run};
 use fairlead_proto::v1::*;
@@ -61,7 +61,7 @@ async fn apply(servers: &[&Mock], flags: &[&str]) -> Ran {
 }
 
 #[tokio::test]
-async fn a_write_is_sent_again_elsewhere_with_the_same_request_id() {
+async fn retries_write_on_next_server_with_same_request_id() {
     for reaction in [unavailable(), unknown(), Reaction::BreakOff] {
         let (first, second) = (Mock::start().await, Mock::start().await);
         first.writes(std::slice::from_ref(&reaction));
@@ -74,7 +74,7 @@ async fn a_write_is_sent_again_elsewhere_with_the_same_request_id() {
 }
 
 #[tokio::test]
-async fn an_outcome_that_nobody_knows_ends_with_three() {
+async fn unknown_outcome_exits_with_code_3() {
     for reaction in [unknown(), Reaction::BreakOff, Reaction::Hang] {
         let mock = Mock::start().await;
         mock.writes(&vec![reaction.clone(); 100]);
@@ -91,7 +91,7 @@ async fn an_outcome_that_nobody_knows_ends_with_three() {
 }
 
 #[tokio::test]
-async fn a_refusal_after_doubt_is_no_proof() {
+async fn rejection_after_broken_attempt_is_unknown_outcome() {
     let mock = Mock::start().await;
     mock.writes(&[Reaction::BreakOff, conflict()]);
     let ran = apply(&[&mock], &[]).await;
@@ -100,7 +100,7 @@ async fn a_refusal_after_doubt_is_no_proof() {
 }
 
 #[tokio::test]
-async fn a_refusal_is_final_and_not_sent_again() {
+async fn rejected_write_is_not_retried() {
     let mock = Mock::start().await;
     let key = fairlead_proto::model::Key::new(Kind::Service, "default", "web").to_wire();
     let cause = |field: &str| FieldProblem {
@@ -130,7 +130,7 @@ async fn a_refusal_is_final_and_not_sent_again() {
 }
 
 #[tokio::test]
-async fn sequences_rise_and_say_what_was_seen_before_the_first() {
+async fn request_ids_increment_and_carry_initial_revision() {
     let mock = Mock::start().await.with(&[service("a"), service("b")]);
     let ran = fairlead(&[&mock], &["label", "svc", "a", "b", "x=y"], "").await;
     assert_eq!((ran.code, ran.out.as_str()), (0, "service/a labeled\nservice/b labeled\n"), "{ran:?}");
@@ -140,25 +140,25 @@ async fn sequences_rise_and_say_what_was_seen_before_the_first() {
     assert_eq!(all[0].client, all[1].client);
     assert!(
         shelf.floors.windows(2).all(|pair| pair[0] <= pair[1]) && shelf.floors.last() == Some(&42),
-        "reads are as fresh as what was seen: {:?}",
+        "reads must require at least the latest revision seen: {:?}",
         shelf.floors
     );
 }
 
 #[tokio::test]
-async fn a_label_is_tried_again_when_somebody_else_wrote() {
+async fn label_retries_on_conflict() {
     let mock = Mock::start().await.with(&[service("web")]);
     mock.writes(&[conflict()]);
     let ran = fairlead(&[&mock], &["label", "svc/web", "x=y"], "").await;
     assert_eq!((ran.code, ran.out.as_str()), (0, "service/web labeled\n"), "{ran:?}");
-    assert_eq!(ids(&mock).iter().map(|id| id.1).collect::<Vec<_>>(), [1, 2], "a new write, a new id");
+    assert_eq!(ids(&mock).iter().map(|id| id.1).collect::<Vec<_>>(), [1, 2], "each new write gets a new request ID");
     mock.writes(&[conflict()]);
     let ran = fairlead(&[&mock], &["label", "svc/web", "x=z", "--overwrite", "--resource-version=1"], "").await;
     assert_eq!(ran.code, 1, "{ran:?}");
 }
 
 #[tokio::test]
-async fn dry_runs_keep_nothing_and_say_so() {
+async fn dry_runs_do_not_persist_and_are_labelled() {
     let mock = Mock::start().await;
     let ran = apply(&[&mock], &["--dry-run=server"]).await;
     assert_eq!(ran.out, "service/web configured (server dry run)\n");
@@ -178,7 +178,7 @@ async fn dry_runs_keep_nothing_and_say_so() {
 }
 
 #[tokio::test]
-async fn documents_fail_one_by_one() {
+async fn failed_document_does_not_stop_the_rest() {
     let mock = Mock::start().await;
     let gone =
         Problem { reason: "NotFound".into(), message: "namespaces \"gone\" not found".into(), ..Problem::default() };
@@ -198,7 +198,7 @@ async fn documents_fail_one_by_one() {
 }
 
 #[tokio::test]
-async fn trouble_with_the_connection_is_one_sentence() {
+async fn connection_errors_are_one_line() {
     let begun = Instant::now();
     let port = crate::common::free_port();
     let ran = run(
@@ -226,7 +226,7 @@ async fn trouble_with_the_connection_is_one_sentence() {
 }
 
 #[tokio::test]
-async fn tables_lists_and_what_is_not_there() {
+async fn get_prints_tables_lists_and_not_found_errors() {
     let mock = Mock::start().await.with(&[service("web"), service("db"), pod("True"), endpoints("web")]);
     let node = NodeProgress { name: "n1".into(), live: true, acknowledged: 8, ..NodeProgress::default() };
     mock.shelf.lock().unwrap().status.nodes =
@@ -243,7 +243,7 @@ async fn tables_lists_and_what_is_not_there() {
             "NAME   TYPE        CLUSTER-IP   EXTERNAL-IP   PORT(S)   AGE\ndb     ClusterIP   10.96.0.10   <none>        80/TCP    {age}\nweb    ClusterIP   10.96.0.10   <none>        80/TCP    {age}\n"
         )
     );
-    assert_eq!(mock.shelf.lock().unwrap().lists.len(), 2, "page by page");
+    assert_eq!(mock.shelf.lock().unwrap().lists.len(), 2, "one list request per page");
     let ran = get(&["svc", "web", "-o", "wide", "--no-headers"]).await;
     assert!(ran.out.trim_end().ends_with("app=web   1/2   1/2"), "{ran:?}");
     let ran = get(&["svc,po", "-o", "name"]).await;
@@ -278,7 +278,7 @@ async fn tables_lists_and_what_is_not_there() {
 }
 
 #[tokio::test]
-async fn a_service_is_described_in_the_order_of_kubectl() {
+async fn describe_service_matches_kubectl_field_order() {
     let mock = Mock::start().await.with(&[service("web"), endpoints("web")]);
     let node = NodeProgress { name: "n1".into(), live: true, acknowledged: 9, ..NodeProgress::default() };
     mock.shelf.lock().unwrap().status.nodes =
@@ -291,13 +291,13 @@ async fn a_service_is_described_in_the_order_of_kubectl() {
         ran.err
     );
     let ran = fairlead(&[&mock], &["describe", "svc", "we"], "").await;
-    assert!(ran.out.starts_with("Name:              web\n"), "a prefix: {ran:?}");
+    assert!(ran.out.starts_with("Name:              web\n"), "a name prefix must match: {ran:?}");
     let ran = fairlead(&[&mock], &["describe", "svc", "nope"], "").await;
     assert_eq!((ran.code, ran.err.as_str()), (1, "Error from server (NotFound): services \"nope\" not found\n"));
 }
 
 #[tokio::test]
-async fn deletes_and_waiting_until_they_are_gone() {
+async fn delete_waits_until_objects_are_gone() {
     let mock = Mock::start().await.with(&[service("web"), service("db"), pod("True")]);
     let ran = fairlead(&[&mock], &["delete", "svc", "web", "nope"], "").await;
     assert_eq!(ran.out, "service \"web\" deleted from default namespace\n");
@@ -323,11 +323,11 @@ async fn deletes_and_waiting_until_they_are_gone() {
     assert_eq!((ran.code, ran.out.as_str()), (0, "pod \"p\" deleted from default namespace\n"), "{ran:?}");
     let shelf = mock.shelf.lock().unwrap();
     assert_eq!(shelf.deletes.last().unwrap().grace_period_seconds, Some(5));
-    assert_eq!(shelf.watches, [0, 42], "resumed where the first stream was cut");
+    assert_eq!(shelf.watches, [0, 42], "the watch must resume where the first stream ended");
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_at_another_server() {
+async fn watch_resumes_on_another_server() {
     let (first, second) = (Mock::start().await, Mock::start().await);
     let object = |name: &str| Some(fairlead_proto::manifest::decode(&service(name)).unwrap().object);
     let event = |kind: EventType, name: &str, revision: u64| WatchResponse {
@@ -360,7 +360,7 @@ async fn a_watch_goes_on_at_another_server() {
 }
 
 #[tokio::test]
-async fn waiting_for_conditions() {
+async fn wait_supports_conditions_deletion_and_programmed() {
     let mock = Mock::start().await.with(&[pod("False"), service("web"), endpoints("web")]);
     let object = |ready: &str| Some(fairlead_proto::manifest::decode(&pod(ready)).unwrap().object);
     let added = |ready: &str| WatchResponse {
@@ -416,7 +416,7 @@ async fn waiting_for_conditions() {
 }
 
 #[tokio::test]
-async fn small_verbs() {
+async fn simple_commands_print_expected_output() {
     let mock = Mock::start().await.with(&[service("web"), pod("True")]);
     mock.shelf.lock().unwrap().status.version = "0.1.0".into();
     let ok = async |args: &[&str], expect: &str| {

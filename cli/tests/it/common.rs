@@ -1,4 +1,4 @@
-//! Starts the real binary as a user would, on loopback with free ports and in folders of its own.
+//! Test harness that runs the real binary on loopback, with free ports and temporary directories.
 
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -26,34 +26,34 @@ pub fn install_for_other_users(dir: &Path) -> PathBuf {
     dir.join("fairlead")
 }
 
-/// A process that ends with the test.
+/// A child process that is killed on drop.
 pub struct Process {
     child: Child,
-    /// Its standard error.
+    /// The file that receives its stdout and stderr.
     pub log: PathBuf,
 }
 
 impl Process {
-    /// Starts it with its output in `log`.
+    /// Spawns `command` and appends its output to `log`.
     pub fn start(command: &mut Command, log: PathBuf) -> Self {
         let file = std::fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let child = command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
         Self { child, log }
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill_9(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Sends a signal by number.
+    /// Sends `signal` to the process.
     pub fn signal(&self, signal: nix::sys::signal::Signal) {
         let pid = nix::unistd::Pid::from_raw(i32::try_from(self.child.id()).unwrap());
         nix::sys::signal::kill(pid, signal).unwrap();
     }
 
-    /// Waits for its end.
+    /// Waits up to `timeout` for the process to exit. Returns `None` if it is still running.
     pub fn wait(&mut self, limit: Duration) -> Option<std::process::ExitStatus> {
         let deadline = Instant::now() + limit;
         while Instant::now() < deadline {
@@ -65,7 +65,7 @@ impl Process {
         None
     }
 
-    /// What it printed.
+    /// Returns everything that the process has printed so far.
     pub fn output(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -77,42 +77,43 @@ impl Drop for Process {
     }
 }
 
-/// Three servers (or one) on loopback.
+/// A cluster of real server processes on loopback.
 pub struct Cluster {
-    /// Their folders.
+    /// The temporary directory that holds the servers' data and logs.
     pub dir: tempfile::TempDir,
-    /// They speak TLS; clients use this configuration.
+    /// The administrator's client configuration. `None` if the servers run without TLS.
     pub admin: Option<PathBuf>,
-    /// More flags of every server.
+    /// Extra flags passed to every server.
     pub flags: Vec<String>,
-    /// Servers and clients run in this network namespace.
+    /// The network namespace in which servers and clients run, if any.
     pub netns: Option<String>,
-    /// Where servers listen for Kubernetes' API.
+    /// The address on which the servers serve the REST API.
     pub https_host: String,
-    /// Its variables.
+    /// Extra environment variables for every server.
     pub variables: Vec<(String, String)>,
     names: Vec<String>,
+    /// Each server's gRPC, peer, HTTPS, DNS and metrics ports.
     ports: Vec<[u16; 5]>,
-    /// Running servers.
+    /// The server processes, by index. `None` for a server that has not been started.
     pub servers: Vec<Option<Process>>,
 }
 
 impl Cluster {
-    /// Starts `count` servers and waits until they answer.
+    /// Starts `count` servers without TLS and waits until the cluster is ready.
     pub fn start(count: usize) -> Self {
         let mut cluster = Self::prepare(count);
         cluster.start_all();
         cluster
     }
 
-    /// The same with TLS: authorities are made once and given to every founder.
+    /// Like [`Self::start`], but with TLS. All initial members share the same CAs.
     pub fn start_secure(count: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::prepare_secure(count, flags);
         cluster.start_all();
         cluster
     }
 
-    /// The same, not started yet.
+    /// Like [`Self::start_secure`], but does not start the servers.
     pub fn prepare_secure(count: usize, flags: &[&str]) -> Self {
         let mut cluster = Self::prepare(count);
         let made = cluster.dir.path().join("made");
@@ -132,7 +133,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts every server and waits until they answer.
+    /// Starts every server and waits until the cluster is ready.
     pub fn start_all(&mut self) {
         for index in 0..self.servers.len() {
             self.start_server(index);
@@ -140,7 +141,7 @@ impl Cluster {
         self.wait_ready();
     }
 
-    /// Servers that are not started yet.
+    /// Allocates names, ports and a directory for `count` servers without starting them.
     pub fn prepare(count: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let names = (1..=count).map(|index| format!("n{index}")).collect();
@@ -160,7 +161,7 @@ impl Cluster {
         }
     }
 
-    /// `fairlead`, where the cluster is.
+    /// Builds a `fairlead` command that runs in the cluster's network namespace, if it has one.
     pub fn fairlead(&self) -> Command {
         let Some(netns) = &self.netns else { return Command::new(FAIRLEAD) };
         let mut command = Command::new("ip");
@@ -168,7 +169,7 @@ impl Cluster {
         command
     }
 
-    /// The command line of one server.
+    /// Builds the command that starts server `index`.
     pub fn server_command(&self, index: usize) -> Command {
         let [grpc, _, https, dns, metrics] = self.ports[index];
         let [_, peer, ..] = self.ports[index];
@@ -187,26 +188,27 @@ impl Cluster {
         command
     }
 
-    /// The founding list.
+    /// Returns the value for `--initial-cluster`.
     pub fn founders(&self) -> String {
         let member = |(name, ports): (&String, &[u16; 5])| format!("{name}=127.0.0.1:{}", ports[1]);
         self.names.iter().zip(&self.ports).map(member).collect::<Vec<_>>().join(",")
     }
 
-    /// Where one server stores.
+    /// Returns the data directory of server `index`.
     pub fn data_dir(&self, index: usize) -> PathBuf {
         self.dir.path().join(&self.names[index])
     }
 
-    /// Saves the state, for [`Self::restore`].
+    /// Saves a snapshot for [`Self::restore`] and returns its path.
     pub fn backup(&self) -> PathBuf {
         let file = self.dir.path().join("backup");
         self.ok(&["snapshot", "save", file.to_str().unwrap()], "");
         file
     }
 
-    /// Makes a new cluster of a backup (of one server), at the same addresses: the state is as it was then, the revision goes on a
-    /// billion beyond, and what was before it is forgotten.
+    /// Replaces a single-server cluster with one restored from `backup`, at the same addresses.
+    ///
+    /// The state is that of the backup. The revision jumps ahead by a billion, and all earlier history is compacted.
     pub fn restore(&mut self, backup: &Path) {
         self.servers[0].as_mut().unwrap().kill_9();
         std::fs::remove_dir_all(self.data_dir(0)).unwrap();
@@ -218,7 +220,8 @@ impl Cluster {
         self.start_all();
     }
 
-    /// Kubeconfigs, for a cluster with certificates: of the administrator, and of bob, who may look at one namespace.
+    /// Writes two kubeconfigs and returns their paths: the administrator's, and one for `bob`, who is a viewer in
+    /// `namespace`. Requires TLS.
     pub fn kubeconfigs(&self, namespace: &str) -> (PathBuf, PathBuf) {
         let folder = self.dir.path();
         let url = format!("https://{}", self.https(0));
@@ -233,12 +236,13 @@ impl Cluster {
         (admin, bob)
     }
 
-    /// A node of a cluster with certificates, which programs nothing and says that it is there.
+    /// Starts an agent in `dry-run` mode, which registers a node and sends heartbeats but programs no rules. Requires
+    /// TLS.
     pub fn agent(&self, name: &str) -> Process {
         self.agent_of(0, name)
     }
 
-    /// The same, and it turns to this server first.
+    /// Like [`Self::start_agent`], but the agent connects to server `index` first.
     pub fn agent_of(&self, index: usize, name: &str) -> Process {
         let token = self.ok(&["token", "create"], "");
         let mut command = self.fairlead();
@@ -248,38 +252,38 @@ impl Cluster {
         Process::start(&mut command, self.dir.path().join(format!("{name}.log")))
     }
 
-    /// Starts one server (again).
+    /// Starts or restarts server `index`.
     pub fn start_server(&mut self, index: usize) {
         let log = self.dir.path().join(format!("{}.log", self.names[index]));
         self.servers[index] = Some(Process::start(&mut self.server_command(index), log));
     }
 
-    /// DNS port of one server.
+    /// Returns the DNS port of server `index`.
     pub fn dns_port(&self, index: usize) -> u16 {
         self.ports[index][3]
     }
 
-    /// gRPC address of one server.
+    /// Returns the gRPC address of server `index`.
     pub fn grpc(&self, index: usize) -> String {
         format!("127.0.0.1:{}", self.ports[index][0])
     }
 
-    /// Port at which the other members reach one.
+    /// Returns the peer port of server `index`.
     pub fn peer_port(&self, index: usize) -> u16 {
         self.ports[index][1]
     }
 
-    /// HTTPS address of one server.
+    /// Returns the HTTPS address of server `index`.
     pub fn https(&self, index: usize) -> String {
         format!("{}:{}", self.https_host, self.ports[index][2])
     }
 
-    /// Metrics address of one server.
+    /// Returns the metrics address of server `index`.
     pub fn metrics(&self, index: usize) -> String {
         format!("127.0.0.1:{}", self.ports[index][4])
     }
 
-    /// `fairlead` against all servers.
+    /// Builds a `fairlead` client command that is configured with all servers.
     pub fn cli(&self) -> Command {
         let all: Vec<_> = (0..self.names.len()).map(|index| self.grpc(index)).collect();
         let mut command = self.fairlead();
@@ -295,19 +299,19 @@ impl Cluster {
         run(self.cli().args(args), stdin)
     }
 
-    /// Runs `fairlead ARGS`, which must succeed, and answers its standard output.
+    /// Runs `fairlead ARGS`, asserts that it succeeds, and returns its standard output.
     pub fn ok(&self, args: &[&str], stdin: &str) -> String {
         let output = self.run(args, stdin);
         assert!(output.status.success(), "{args:?}: {}{}\n{}", text(&output.stdout), text(&output.stderr), self.logs());
         text(&output.stdout)
     }
 
-    /// `fairlead status -o json`.
+    /// Returns the parsed output of `fairlead status -o json`.
     pub fn status(&self) -> Value {
         serde_json::from_str(&self.ok(&["status", "-o", "json"], "")).unwrap()
     }
 
-    /// Index of the leader.
+    /// Waits for a leader and returns its index.
     pub fn leader(&self) -> usize {
         eventually("a leader", || {
             let status = self.status();
@@ -317,7 +321,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until a write succeeds.
+    /// Waits up to 60 s until the `default` namespace can be read.
     pub fn wait_ready(&self) {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
@@ -330,7 +334,7 @@ impl Cluster {
         }
     }
 
-    /// The ends of all logs, for a failing test's message.
+    /// Returns the last lines of every server's log, for failure messages.
     pub fn logs(&self) -> String {
         self.names
             .iter()
@@ -351,31 +355,31 @@ pub fn run(command: &mut Command, stdin: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-/// Bytes as text.
+/// Decodes `bytes` as UTF-8, replacing invalid sequences.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Tries until there is an answer, at most a minute: machines are busy.
+/// Polls `attempt` until it returns a value. Panics after 60 s, which allows for busy machines.
 pub fn eventually<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(answer) = attempt() {
             return answer;
         }
-        assert!(Instant::now() < deadline, "not within 60 s: {what}");
+        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
-/// A Service manifest.
+/// Returns the manifest of a Service that selects `app: {name}`.
 pub fn service(name: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Service\nmetadata:\n  name: {name}\nspec:\n  selector:\n    app: {name}\n  ports:\n  - port: 80\n    targetPort: 8080\n"
     )
 }
 
-/// A file of a test.
+/// Writes `text` to the file `name` in `dir` and returns its path.
 pub fn write(dir: &Path, name: &str, text: &str) -> PathBuf {
     let path = dir.join(name);
     std::fs::write(&path, text).unwrap();

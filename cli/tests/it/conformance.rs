@@ -1,12 +1,14 @@
-//! What runs of Kubernetes' clients found, as docs/kubernetes.md shows it. Each client's last run is kept in `cli/tests/conformance`
-//! (`CLIENT.txt`), and the document's table is made of these files. A run that finds something else fails; with
-//! `FAIRLEAD_WRITE_DOCS=1` it writes its file and the table anew.
+//! Records the results of running Kubernetes clients against Fairlead, and generates the compatibility table in
+//! `docs/kubernetes.md` from them.
+//!
+//! Each client's results are stored in `cli/tests/conformance/CLIENT.txt`. A run with different results fails, unless
+//! `FAIRLEAD_WRITE_DOCS=1` is set, in which case it updates its file and the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-/// Files of clients, and their names in the table.
+/// Each client's file stem and column title.
 pub const CLIENTS: [(&str, &str); 4] = [
     ("kubectl-1.34", "kubectl 1.34"),
     ("kubectl-1.20", "kubectl 1.20"),
@@ -14,7 +16,7 @@ pub const CLIENTS: [(&str, &str); 4] = [
     ("python", "Python 37.0"),
 ];
 
-/// Rows of the table: their name in files, and what they say.
+/// Each row's key in the result files and its title in the table.
 pub const ROWS: [(&str, &str); 34] = [
     ("version", "`version`, `cluster-info`, `get --raw /readyz`"),
     ("discovery", "`api-resources`, `api-versions`; discovery, dynamic clients"),
@@ -56,12 +58,13 @@ const BEGIN: &str =
     "<!-- The runs of cli/tests/it/{kubectl,kube_rs,python}.rs write this table: FAIRLEAD_WRITE_DOCS=1 -->\n";
 const END: &str = "<!-- end of the table -->\n";
 
-/// By row: how it differs from Kubernetes; nothing, if it doesn't.
+/// One client's results: for each row that was tested, its differences from Kubernetes. An empty set means that the row
+/// works.
 #[derive(Default, Debug, PartialEq)]
 pub struct Found(BTreeMap<String, BTreeSet<String>>);
 
 impl Found {
-    /// A row was seen to do what Kubernetes does.
+    /// Records that `row` was tested. It counts as working unless a difference is recorded too.
     pub fn works(&mut self, row: &str) {
         assert!(
             ROWS.iter().any(|(name, _)| *name == row),
@@ -70,17 +73,17 @@ impl Found {
         self.0.entry(row.to_owned()).or_default();
     }
 
-    /// A row was seen to do something else.
+    /// Records that `row` behaves differently from Kubernetes.
     pub fn differs(&mut self, row: &str, how: &str) {
         self.works(row);
         self.0.get_mut(row).unwrap().insert(how.to_owned());
     }
 
-    /// Compares with what is kept, or keeps it.
+    /// Compares these results with those recorded for `client`, or overwrites them if `FAIRLEAD_WRITE_DOCS=1`.
     pub fn keep(&self, client: &str) {
         assert!(CLIENTS.iter().any(|(file, _)| *file == client), "{client}");
         if !writes() {
-            assert_eq!(self, &kept(client), "another run than the last one: FAIRLEAD_WRITE_DOCS=1 keeps this one");
+            assert_eq!(self, &kept(client), "results differ from the recorded run; set FAIRLEAD_WRITE_DOCS=1 to record this one");
             return;
         }
         let mut text = String::new();
@@ -119,7 +122,7 @@ fn kept(client: &str) -> Found {
     found
 }
 
-/// The table, and the differences that it refers to.
+/// Renders the Markdown table, followed by the numbered differences that it refers to.
 fn table(runs: &[(&str, Found)]) -> String {
     let mut notes = Vec::<String>::new();
     let mut text = String::from("| |");
@@ -149,6 +152,7 @@ fn table(runs: &[(&str, Found)]) -> String {
     text
 }
 
+/// Returns the 1-based number of `difference` in `notes`, adding it if it is new.
 fn number(notes: &mut Vec<String>, how: &str) -> usize {
     if let Some(index) = notes.iter().position(|note| note == how) {
         return index + 1;
@@ -157,19 +161,20 @@ fn number(notes: &mut Vec<String>, how: &str) -> usize {
     notes.len()
 }
 
-/// docs/kubernetes.md has the table that the kept runs make; or gets it.
+/// Checks that the table in `docs/kubernetes.md` matches the recorded results, or rewrites it if
+/// `FAIRLEAD_WRITE_DOCS=1`.
 pub fn check_document() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/kubernetes.md");
-    // Runs of several clients may end at once.
+    // Lock the file, because several clients' tests may finish concurrently.
     let lock = std::fs::File::open(&path).unwrap();
     lock.lock().unwrap();
     let document = std::fs::read_to_string(&path).unwrap();
-    let (before, rest) = document.split_once(BEGIN).expect("where the table begins");
-    let (committed, after) = rest.split_once(END).expect("where the table ends");
+    let (before, rest) = document.split_once(BEGIN).expect("the document has the table's start marker");
+    let (committed, after) = rest.split_once(END).expect("the document has the table's end marker");
     let made = table(&CLIENTS.map(|(file, title)| (title, kept(file))));
     if writes() {
         std::fs::write(&path, format!("{before}{BEGIN}{made}{END}{after}")).unwrap();
     } else {
-        assert_eq!(committed, made, "docs/kubernetes.md is stale: FAIRLEAD_WRITE_DOCS=1 writes it");
+        assert_eq!(committed, made, "docs/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it");
     }
 }

@@ -1,6 +1,8 @@
-//! `connectivity test` with real packets: three real servers, two real agents with rules in kernels of their own (network
-//! namespaces), pods with real sockets. What it says is held against what a client of our own sees; then things are broken.
-//! Needs root and Debian's nftables, iptables and iproute2; without them it fails.
+//! Tests `connectivity test` with real packets: three servers, two agents in separate network namespaces, and pods with
+//! real sockets.
+//!
+//! Its report is compared with what an independent client observes, and then faults are injected. Requires root,
+//! nftables, iptables and iproute2, and fails without them.
 
 use crate::common::{Cluster, eventually, text};
 use fairlead_agent::{Config, Mode};
@@ -10,6 +12,7 @@ use std::process::Output;
 use std::thread::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+/// An in-process agent that is stopped on drop.
 struct Agent {
     cancel: CancellationToken,
     thread: Option<JoinHandle<()>>,
@@ -54,7 +57,7 @@ fn pod(name: &str, ip: &str) -> String {
     )
 }
 
-/// A service; `more` goes into its spec, indented by two.
+/// Returns a Service manifest. `extra_spec` is appended to its spec and must be indented by two spaces.
 fn service(name: &str, app: &str, more: &str) -> String {
     format!("apiVersion: v1\nkind: Service\nmetadata: {{name: {name}}}\nspec:\n  selector: {{app: {app}}}\n{more}---\n")
 }
@@ -74,7 +77,8 @@ fn manifests() -> String {
     .concat()
 }
 
-/// A cluster of three servers and two nodes: node1 has the pods, node2 is the host outside.
+/// A cluster of three servers and two nodes. `node1` hosts the pods, and `node2` is the outside host of the test
+/// network.
 struct World {
     cluster: Cluster,
     net: Net,
@@ -105,7 +109,7 @@ impl World {
         self.cluster.run(&[&["connectivity", "test"], args].concat(), "")
     }
 
-    /// Every result as `node service kind verdict`, with its target and text.
+    /// Runs the test with JSON output and returns each result as (`node service kind verdict`, `target: text`).
     fn results(&self, args: &[&str]) -> Vec<(String, String)> {
         let output = self.test(&[args, &["-o", "json"]].concat());
         let said: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", said(&output)));
@@ -134,7 +138,7 @@ fn has(results: &[(String, String)], head: &str, says: &str) {
 
 fn what_works_is_said_to_work(mode: Mode, tag: &str) -> World {
     let world = World::build(tag, mode);
-    let results = eventually("everything is reached", || {
+    let results = eventually("every check passes", || {
         let results = world.results(&[]);
         let failed: Vec<_> = results.iter().filter(|(head, _)| head.ends_with(" failed")).collect();
         if !failed.is_empty() {
@@ -172,27 +176,27 @@ fn what_works_is_said_to_work(mode: Mode, tag: &str) -> World {
     for pod in ["10.244.1.2", "10.244.2.2"] {
         has(&results, "node1 default/web:http Hairpin ok", &format!("{pod} to itself"));
     }
-    // The same as a client of our own sees it, the pod that reaches itself included.
+    // An independent client must observe the same, including the pod reaching itself.
     let vip = world.cluster.ok(&["get", "svc", "web", "-o", "jsonpath={.spec.clusterIP}"], "");
     let answers = world.net.ask("pod1", &format!("{}:80", vip.trim()), 24);
     assert!(answers.keys().all(|answer| answer.starts_with("pod")) && answers.len() == 2, "{answers:?}");
     let shown = world.test(&[]);
     let table = text(&shown.stdout);
     assert_eq!(shown.status.code(), Some(0), "{}", said(&shown));
-    let head: Vec<&str> = table.lines().next().unwrap().split_whitespace().collect();
-    assert_eq!(head, ["SERVICE", "WHAT", "node1", "node2"]);
+    let header: Vec<&str> = table.lines().next().unwrap().split_whitespace().collect();
+    assert_eq!(header, ["SERVICE", "WHAT", "node1", "node2"]);
     assert!(table.lines().last().unwrap().contains(" ok, 0 failed, "), "{table}");
     world
 }
 
 #[test]
-fn nftables_is_tried_and_what_is_broken_is_named() {
+fn nftables_passes_and_reports_injected_faults() {
     let world = what_works_is_said_to_work(Mode::Nftables, "c");
     let only = |results: &[(String, String)]| -> Vec<String> {
         results.iter().filter(|(head, _)| head.ends_with(" failed")).map(|(head, _)| head.clone()).collect()
     };
 
-    // A port at which nothing listens: the rules are right, the endpoint is not.
+    // Nothing listens on the target port: the rules are correct, but the endpoint is broken.
     let closed = service("closed", "web", "  ports:\n  - {name: http, port: 80, targetPort: 9}\n");
     world.cluster.ok(&["apply", "-f", "-", "--wait=programmed"], &closed);
     let results = world.results(&["closed", "--node", "node1"]);
@@ -209,40 +213,42 @@ fn nftables_is_tried_and_what_is_broken_is_named() {
     );
     world.cluster.ok(&["delete", "svc", "closed"], "");
 
-    // Somebody drops what goes to the pods of node1: its own view is fine, the packets are not.
+    // A third-party rule drops traffic to the pods of node1. The agent's rules are intact, but packets are lost.
     let node = world.net.name("node");
     let drop = "table ip other { chain c { type filter hook output priority 10; ip daddr 10.244.0.0/16 tcp dport 8080 drop; }; chain d { type filter hook forward priority 10; ip daddr 10.244.0.0/16 tcp dport 8080 drop; }; }";
     let mut nft = std::process::Command::new("ip");
     let done = crate::common::run(nft.args(["netns", "exec", &node, "nft", "-f", "-"]), drop);
     assert!(done.status.success(), "{}", said(&done));
     let results = world.results(&["web"]);
-    // What a node drops itself was never a flow; what another drops has left as one.
+    // A packet dropped on the sending node never gets a conntrack entry. One dropped on another node has an entry at
+    // the sender, so the two reports differ.
     has(&results, "node1 default/web:http ClusterIP failed", "lost, and not led to 10.244.");
     has(&results, "node2 default/web:http ClusterIP failed", "no answer from 10.244.");
     has(&results, "node1 default/web DNS ok", "A web.default.svc.cluster.local");
     sh(&format!("ip netns exec {node} nft delete table ip other"));
 
-    // Without the masquerade a pod can't reach itself. The agent repairs it: harm is done until it was seen.
-    eventually("the hairpin fails", || {
+    // Without masquerading, a pod cannot reach itself. The agent repairs the chain, so keep flushing it until the
+    // failure is observed.
+    eventually("the hairpin check fails", || {
         sh(&format!("ip netns exec {node} nft flush chain ip fairlead nat-postrouting"));
         let results = world.results(&["web", "--node", "node1"]);
         only(&results).contains(&"node1 default/web:http Hairpin failed".to_owned()).then_some(())
     });
-    eventually("all is well again", || only(&world.results(&["web"])).is_empty().then_some(()));
+    eventually("every check passes again", || only(&world.results(&["web"])).is_empty().then_some(()));
 
-    // A server whose DNS is gone is named; the others answer.
+    // The DNS check skips a dead server, whose address is no longer known, and queries the others.
     let dns = world.cluster.dns_port(2);
     let mut world = world;
     world.cluster.servers[2].as_mut().unwrap().kill_9();
     eventually("a leader", || world.cluster.run(&["get", "svc", "web"], "").status.success().then_some(()));
-    let results = eventually("the nodes are connected to the others", || {
+    let results = eventually("the nodes reconnect to the remaining servers", || {
         let output = world.test(&["web", "-o", "json"]);
         let said: Value = serde_json::from_slice(&output.stdout).ok()?;
         let fine = |node: &Value| node["problems"].as_array().is_some_and(Vec::is_empty);
         (said["nodes"].as_array()?.len() == 2 && said["nodes"].as_array()?.iter().all(fine))
             .then(|| world.results(&["web"]))
     });
-    assert!(!results.iter().any(|(_, text)| text.contains(&format!("127.0.0.1:{dns}"))), "its address is not known");
+    assert!(!results.iter().any(|(_, text)| text.contains(&format!("127.0.0.1:{dns}"))), "the dead server must not be queried");
 
     for (args, says) in [
         (vec!["absent"], "services \"absent\" not found"),
@@ -255,12 +261,12 @@ fn nftables_is_tried_and_what_is_broken_is_named() {
 }
 
 #[test]
-fn iptables_is_tried() {
+fn iptables_passes_on_healthy_cluster() {
     what_works_is_said_to_work(Mode::Iptables, "d");
 }
 
 #[test]
-fn a_dual_stack_service_is_reached_at_both_of_its_addresses() {
+fn dual_stack_service_is_reachable_at_both_addresses() {
     let net = Net::build("e");
     let mut cluster = Cluster::prepare(3);
     cluster.flags = ["--service-cidr", "10.96.0.0/12,fd00:96::/112"].map(str::to_owned).to_vec();
@@ -291,7 +297,7 @@ fn a_dual_stack_service_is_reached_at_both_of_its_addresses() {
 }
 
 #[test]
-fn a_node_without_a_kernel_can_not_try() {
+fn fails_without_services_agents_or_kernel_rules() {
     let cluster = Cluster::start(1);
     let mut agent = std::process::Command::new(crate::common::FAIRLEAD);
     agent.args(["--insecure", "--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-name", "node1"]);
@@ -302,8 +308,8 @@ fn a_node_without_a_kernel_can_not_try() {
     let nobody = cluster.run(&["connectivity", "test"], "");
     assert!(nobody.status.code() == Some(2) && said(&nobody).contains("no node has a live agent"), "{}", said(&nobody));
     let _agent = crate::common::Process::start(&mut agent, cluster.dir.path().join("agent.log"));
-    eventually("the node", || cluster.run(&["get", "node", "node1"], "").status.success().then_some(()));
-    let output = eventually("it answers", || {
+    eventually("the node is registered", || cluster.run(&["get", "node", "node1"], "").status.success().then_some(()));
+    let output = eventually("the agent responds", || {
         let output = cluster.run(&["connectivity", "test"], "");
         (output.status.code() == Some(1)).then_some(output)
     });

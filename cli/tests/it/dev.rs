@@ -1,6 +1,6 @@
-//! `fairlead dev` as a user starts it: the commands that it prints work when pasted, and nothing of it is left.
+//! Tests that the commands printed by `fairlead dev` work as shown, and that it cleans up on exit.
 //!
-//! Needs root, for a network namespace, and iptables, iproute2, curl and dnsutils; without them it fails, it never skips.
+//! Requires root (for a network namespace), iptables, iproute2, curl and dnsutils, and fails without them.
 
 use crate::common::{FAIRLEAD, Process, eventually, free_port};
 use nix::sys::signal::Signal;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// Runs a printed command; what it printed, if it succeeded.
+/// Runs a command line that `fairlead dev` printed. Returns its stdout if it succeeds.
 fn paste(line: &str) -> Option<String> {
     let mut words = line.split_whitespace();
     let program = words.next()?;
@@ -16,9 +16,9 @@ fn paste(line: &str) -> Option<String> {
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Starts it, on ports of its own, and waits for what it says when it is ready.
+/// Starts `fairlead dev` on free ports and waits until it is ready. Returns the process and its output so far.
 fn start(dir: &Path, more: &[&str]) -> (Process, String) {
-    assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
+    assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
     let mut command = Command::new(FAIRLEAD);
     command.arg("dev").arg("--data-dir").arg(dir.join("data")).args(more);
     for face in ["grpc", "peer", "https", "dns", "metrics"] {
@@ -33,25 +33,25 @@ fn start(dir: &Path, more: &[&str]) -> (Process, String) {
 }
 
 #[test]
-fn what_dev_prints_works_when_pasted_and_nothing_of_it_is_left() {
+fn printed_commands_work_and_exit_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, output) = start(dir.path(), &[]);
     let line =
         |part: &str| output.lines().find(|line| line.contains(part)).unwrap_or_else(|| panic!("{output}")).trim();
     let listed = eventually("the seeded service", || paste(line("get svc")));
     assert!(listed.contains("echo"), "{listed}");
-    let address = eventually("an answer by DNS", || paste(line("dig")).filter(|text| !text.trim().is_empty()));
+    let address = eventually("a DNS answer", || paste(line("dig")).filter(|text| !text.trim().is_empty()));
     assert!(line("curl").contains(address.trim()), "{address}");
-    let said = eventually("an answer through the VIP", || paste(line("curl")));
+    let said = eventually("a response through the ClusterIP", || paste(line("curl")));
     assert!(!said.is_empty());
     let netns = line("curl").split_whitespace().nth(3).unwrap().to_owned();
     assert!(std::path::Path::new("/run/netns").join(&netns).exists());
     dev.signal(Signal::SIGTERM);
-    assert!(dev.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", dev.output());
+    assert!(dev.wait(Duration::from_secs(20)).expect("the process exits").success(), "{}", dev.output());
     assert!(!std::path::Path::new("/run/netns").join(&netns).exists());
 }
 
-/// The echo service answers at an address of each range.
+/// Asserts that the echo Service responds at one ClusterIP from each of the comma-separated `ranges`.
 fn answers_at_each(ranges: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, output) = start(dir.path(), &["--service-cidr", ranges]);
@@ -64,19 +64,19 @@ fn answers_at_each(ranges: &str) {
     for address in addresses {
         let address: std::net::IpAddr = address.as_str().unwrap().parse().unwrap();
         let url = format!("http://{}/", std::net::SocketAddr::new(address, 80));
-        let said = eventually(&format!("an answer from {url}"), || paste(&format!("{inside} curl -sgf {url}")));
+        let said = eventually(&format!("a response from {url}"), || paste(&format!("{inside} curl -sgf {url}")));
         assert!(said.starts_with("echo"), "{said}");
     }
     dev.signal(Signal::SIGTERM);
-    assert!(dev.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", dev.output());
+    assert!(dev.wait(Duration::from_secs(20)).expect("the process exits").success(), "{}", dev.output());
 }
 
 #[test]
-fn a_range_of_each_family_gives_the_echo_service_an_address_of_each() {
+fn echo_service_supports_dual_stack() {
     answers_at_each("10.96.0.0/12,fd00:96::/112");
 }
 
 #[test]
-fn a_range_of_ipv6_alone_serves_the_echo_service() {
+fn echo_service_supports_ipv6_only() {
     answers_at_each("fd00:96::/112");
 }

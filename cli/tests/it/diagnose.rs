@@ -1,5 +1,5 @@
-//! `trace`, `why`, `check` and `dataplane diff` as a user runs them, against servers of canned answers: what is asked of
-//! the servers, what is printed, exit codes, and one clear sentence for whatever can't be said.
+//! Runs `trace`, `why`, `check` and `dataplane diff` against mock servers. Covers the requests sent, the output, exit
+//! codes and one-line error messages.
 
 use crate::mock::{Mock, fairlead};
 use fairlead_proto::v1::*;
@@ -89,7 +89,7 @@ fn trace_answer(kernel: &str) -> DataplaneResponse {
 }
 
 #[tokio::test]
-async fn a_trace_names_addresses_ports_and_revisions() {
+async fn trace_prints_addresses_ports_and_revisions() {
     let mock = cluster(Some(trace_answer("10.244.1.2:8080"))).await;
     let ran = fairlead(&[&mock], &["trace", "default/p", "default/web:http"], "").await;
     assert_eq!(ran.code, 0, "{}", ran.err);
@@ -104,7 +104,7 @@ async fn a_trace_names_addresses_ports_and_revisions() {
     let asked = mock.shelf.lock().unwrap().dataplane_asked.pop().unwrap();
     let query =
         TraceQuery { source: "10.244.1.2".into(), destination: "10.96.0.10".into(), port: 80, protocol: "TCP".into() };
-    assert_eq!((asked.node.as_str(), asked.trace), ("n1", Some(query)), "a pod's own node by default");
+    assert_eq!((asked.node.as_str(), asked.trace), ("n1", Some(query)), "the node must default to the pod's node");
 
     let ran = fairlead(&[&mock], &["trace", "n1", "10.96.0.10:53/udp", "-o", "json"], "").await;
     let said: Value = serde_json::from_str(&ran.out).unwrap();
@@ -124,7 +124,7 @@ async fn a_trace_names_addresses_ports_and_revisions() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_traced_is_said_in_one_sentence() {
+async fn trace_and_diff_errors_are_one_line() {
     let gone = cluster(None).await;
     let silent =
         cluster(Some(DataplaneResponse { nodes: vec![NodeDataplane { node: "n1".into(), answer: None }] })).await;
@@ -157,7 +157,7 @@ async fn what_can_not_be_traced_is_said_in_one_sentence() {
 }
 
 #[tokio::test]
-async fn a_difference_ends_with_one() {
+async fn dataplane_diff_exits_1_on_differences() {
     let mock = cluster(Some(differences(0))).await;
     let ran = fairlead(&[&mock], &["dataplane", "diff", "--node", "n1"], "").await;
     assert_eq!((ran.code, ran.out.as_str()), (0, "node n1 (nftables) holds what revision 41 asks for\n"));
@@ -171,7 +171,7 @@ async fn a_difference_ends_with_one() {
 }
 
 #[tokio::test]
-async fn check_says_what_is_wrong_with_a_hint() {
+async fn check_reports_failures_with_hints() {
     let mock = cluster(Some(differences(0))).await;
     let ran = fairlead(&[&mock], &["check"], "").await;
     assert!(ran.code == 0 && ran.out.ends_with("All is well.\n"), "{} {}", ran.out, ran.err);
@@ -200,7 +200,7 @@ async fn check_says_what_is_wrong_with_a_hint() {
 }
 
 #[tokio::test]
-async fn a_check_that_can_not_look_is_no_verdict() {
+async fn check_exits_2_when_it_cannot_run() {
     let mock = cluster(None).await;
     let ran = fairlead(&[&mock], &["check"], "").await;
     assert!(
@@ -214,7 +214,7 @@ async fn a_check_that_can_not_look_is_no_verdict() {
 }
 
 #[tokio::test]
-async fn a_host_is_checked_without_a_cluster() {
+async fn check_pre_runs_without_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["check", "--pre", "--role", "server", "-o", "json", "--data-dir", dir.path().to_str().unwrap()];
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_fairlead"));
@@ -229,7 +229,7 @@ async fn a_host_is_checked_without_a_cluster() {
 }
 
 #[tokio::test]
-async fn why_ends_with_one_next_command() {
+async fn why_suggests_exactly_one_next_command() {
     let mock = cluster(Some(differences(0))).await;
     let next = |out: &str| out.lines().filter(|line| line.starts_with("Next: ")).map(str::to_owned).collect::<Vec<_>>();
     let ran = fairlead(&[&mock], &["why", "web"], "").await;

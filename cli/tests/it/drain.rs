@@ -1,5 +1,7 @@
-//! Draining under load: three real servers, a real agent with nftables in a network namespace, pods that really stop, and
-//! clients that count every failed request. Needs root and Debian's nftables and iproute2; without them it fails.
+//! Tests draining under load, with three servers, an nftables agent in a network namespace, pods that really stop
+//! listening, and clients that count every failed request.
+//!
+//! Requires root, nftables and iproute2, and fails without them.
 
 use crate::common::{Cluster, eventually, text};
 use fairlead_agent::{Config, Mode};
@@ -13,16 +15,16 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Requests a second that the clients aim at, all together.
+/// The target number of requests per second, across all clients.
 const RATE: u64 = 2_000;
 const CLIENTS: u64 = 16;
 const WEB: &str = "10.96.0.10:80";
 const ECHO: &str = "10.96.0.10:81";
 
-/// A process in a pod: answers each connection to port 80 with its name, and gives back what it gets at port 81.
+/// An application in a pod. It replies to each connection on port 80 with its name, and echoes on port 81.
 struct App {
     name: String,
-    /// Ends it.
+    /// Stops the listener on port 80.
     end: Option<Box<dyn FnOnce()>>,
 }
 
@@ -43,7 +45,7 @@ impl App {
         let serving = std::thread::spawn(move || serve(&web, &answer, &told));
         let end = move || {
             stop.store(true, Ordering::Relaxed);
-            // Wakes it.
+            // Unblock `accept`.
             let knock = || drop(TcpStream::connect(address));
             fairlead_agent::kernel::linux::in_namespace(Some(&path), knock).unwrap();
             serving.join().unwrap();
@@ -51,7 +53,7 @@ impl App {
         Self { name: name.to_owned(), end: Some(Box::new(end)) }
     }
 
-    /// Ends as a process does that was told to: what it has accepted it answers, and nothing listens any more.
+    /// Shuts down gracefully: responds to pending connections, then stops listening.
     fn end(mut self) {
         self.end.take().unwrap()();
     }
@@ -60,16 +62,16 @@ impl App {
 fn serve(listener: &TcpListener, name: &str, stop: &AtomicBool) {
     while let Ok((mut stream, _)) = listener.accept() {
         let _ = stream.write_all(name.as_bytes());
-        // What waits already is answered too.
+        // When stopping, switch to non-blocking mode so that the backlog is served before the loop ends.
         listener.set_nonblocking(stop.load(Ordering::Relaxed)).unwrap();
     }
 }
 
-/// What the clients saw.
+/// The results of the load clients, and the flag that stops them.
 #[derive(Default)]
 struct Seen {
     answered: AtomicU64,
-    /// Answers that needed a second SYN.
+    /// The number of requests slow enough to have needed a SYN retransmission.
     slow: AtomicU64,
     failed: Mutex<Vec<String>>,
     stop: AtomicBool,
@@ -102,7 +104,8 @@ fn load(net: &Net, seen: &Arc<Seen>) -> Vec<JoinHandle<()>> {
 }
 
 fn request() -> std::io::Result<String> {
-    // Of thousands of short connections one may meet a TIME_WAIT and need a second SYN, with or without rules.
+    // Among thousands of short connections, one may hit a TIME_WAIT socket and need a SYN retransmission, regardless of
+    // the rules.
     let mut stream = TcpStream::connect_timeout(&WEB.parse::<SocketAddr>().unwrap(), PATIENCE)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let mut name = String::new();
@@ -144,6 +147,7 @@ fn agent(cluster: &Cluster, (node, mode): (&str, Mode), net: &Net) -> Agent {
     Agent { cancel, thread: Some(thread) }
 }
 
+/// An in-process agent that is stopped on drop.
 struct Agent {
     cancel: CancellationToken,
     thread: Option<JoinHandle<()>>,
@@ -186,11 +190,11 @@ fn said(output: &Output) -> String {
 fn a_rolling_replacement_under_load_fails_no_request() {
     const PODS: u8 = 4;
     let net = Net::build("z");
-    // So that ports come round again late.
+    // Widen the port range to delay source port reuse.
     sh(&format!("ip netns exec {} sysctl -qw net.ipv4.ip_local_port_range=10000\t65000", net.name("out")));
     let cluster = Cluster::start(3);
     let _agent = agent(&cluster, ("node1", Mode::Nftables), &net);
-    eventually("the node", || cluster.run(&["get", "node", "node1"], "").status.success().then_some(()));
+    eventually("the node is registered", || cluster.run(&["get", "node", "node1"], "").status.success().then_some(()));
     cluster.ok(&["apply", "-f", "-"], service());
     let mut old: Vec<App> = (1..=PODS).map(|number| run_pod(&cluster, &net, number)).collect();
     cluster.ok(&["wait", "svc/web", "--for=programmed"], "");
@@ -199,7 +203,7 @@ fn a_rolling_replacement_under_load_fails_no_request() {
     let seen: Arc<Seen> = Arc::default();
     let clients = load(&net, &seen);
     let begun = Instant::now();
-    // Every pod is replaced three times over, and on a fast machine more often: until 5,000 requests have met it.
+    // Replace every pod at least three times, and continue until 5,000 requests have succeeded.
     let mut number = PODS;
     while number < 4 * PODS || seen.answered.load(Ordering::Relaxed) < 5_000 {
         number += 1;
@@ -209,7 +213,7 @@ fn a_rolling_replacement_under_load_fails_no_request() {
         let gone = old.remove(0);
         let drained = cluster.ok(&["drain", "pod", &gone.name, "--grace", "60s"], "");
         assert!(drained.contains("no node sends new connections there"), "{drained}");
-        // It stops the moment that the drain returns: no sleep in between.
+        // Stop the pod as soon as the drain returns, without a delay.
         gone.end();
     }
     let lasted = begun.elapsed();
@@ -218,18 +222,18 @@ fn a_rolling_replacement_under_load_fails_no_request() {
     let (answered, slow) = (seen.answered.load(Ordering::Relaxed), seen.slow.load(Ordering::Relaxed));
     let failed = seen.failed.lock().unwrap();
     let rate = answered as f64 / lasted.as_secs_f64();
-    eprintln!("{answered} requests in {lasted:.1?} ({rate:.0}/s), {slow} with a second SYN, {} failed", failed.len());
+    eprintln!("{answered} requests in {lasted:.1?} ({rate:.0}/s), {slow} with a SYN retransmission, {} failed", failed.len());
     assert!(failed.is_empty(), "{} of {answered}: {:?}", failed.len(), &failed[..failed.len().min(5)]);
     assert!(answered >= 5_000, "{answered}");
     for (index, stream) in long.iter_mut().enumerate() {
         echo(stream).unwrap_or_else(|error| panic!("long-lived connection {index}: {error}"));
     }
 
-    // The deadline: what was open to a pod ends with it, and the client is told.
+    // When the grace period ends, connections that are still open to the pod are reset.
     let mut last = connect(&net);
     let begun = Instant::now();
     for app in &old {
-        // The last one has nobody to take over: that is no success.
+        // Draining the last pod fails, because no other endpoint can take over.
         let output = cluster.run(&["drain", &format!("pod/{}", app.name), "--grace", "3s"], "");
         let alone = app.name == old[old.len() - 1].name;
         assert_eq!(output.status.success(), !alone, "{}", said(&output));
@@ -239,15 +243,15 @@ fn a_rolling_replacement_under_load_fails_no_request() {
         if let Err(error) = echo(&mut last) {
             break error.kind();
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "the connection outlives its pod's grace");
+        assert!(begun.elapsed() < Duration::from_secs(20), "the connection outlived its pod's grace period");
         std::thread::sleep(Duration::from_millis(20));
     };
     assert_eq!(ended, ErrorKind::ConnectionReset);
-    assert!(begun.elapsed() > Duration::from_secs(2), "before its grace was over: {:?}", begun.elapsed());
+    assert!(begun.elapsed() > Duration::from_secs(2), "the connection was reset before the grace period ended: {:?}", begun.elapsed());
 }
 
 #[test]
-fn a_node_is_drained_and_put_back_and_a_silent_one_is_no_success() {
+fn node_drain_can_be_undone_and_silent_node_fails_drain() {
     let net = Net::build("y");
     let cluster = Cluster::start(3);
     let _agent = agent(&cluster, ("node1", Mode::Nftables), &net);
@@ -264,14 +268,14 @@ fn a_node_is_drained_and_put_back_and_a_silent_one_is_no_success() {
     assert_eq!(ready(), "10.244.1.11 10.244.2.12");
     let drained = cluster.run(&["drain", "node", "node1", "--grace", "60s"], "");
     let text = said(&drained);
-    // All pods are on that node, so it can't be said that nobody sends there.
+    // All pods are on this node, so it may still receive traffic and the drain cannot succeed.
     assert_eq!(drained.status.code(), Some(1), "{text}");
     assert!(text.contains("node/node1 draining") && text.contains("pod/web-1 terminating"), "{text}");
     assert!(text.contains("no other ready endpoint") && text.contains("pod web-1, pod web-2"), "{text}");
     assert_eq!(ready(), "");
     let nodes = cluster.ok(&["get", "nodes"], "");
     assert!(nodes.contains("Ready,SchedulingDisabled"), "{nodes}");
-    // One that comes while the node is drained is none either, until it is put back.
+    // A pod created on a drained node does not become an endpoint until the drain is undone.
     let _third = App::start(&net, ("web-3", "pod1", "10.244.1.13"));
     cluster.ok(&["apply", "-f", "-"], &pod("web-3", "node1", "10.244.1.13"));
     cluster.ok(&["wait", "pod/web-3", "--for=condition=Ready", "--timeout=20s"], "");
@@ -279,7 +283,7 @@ fn a_node_is_drained_and_put_back_and_a_silent_one_is_no_success() {
     cluster.ok(&["drain", "node", "node1", "--undo"], "");
     assert_eq!(ready(), "10.244.1.13");
 
-    // A node that fell silent may still run with old rules.
+    // A node that has stopped sending heartbeats may still be running old rules.
     let _fourth = run_pod(&cluster, &net, 4);
     drop(other);
     let live = |name: &str| {
@@ -287,7 +291,7 @@ fn a_node_is_drained_and_put_back_and_a_silent_one_is_no_success() {
         let nodes = status["nodes"].as_array().unwrap().clone();
         nodes.iter().any(|node| node["name"] == name && node["live"] == true)
     };
-    eventually("node2 is silent", || (!live("node2")).then_some(()));
+    eventually("the lease of node2 expires", || (!live("node2")).then_some(()));
     let drained = cluster.run(&["drain", "pod", "web-3", "--grace", "60s"], "");
     let text = said(&drained);
     assert_eq!(drained.status.code(), Some(1), "{text}");

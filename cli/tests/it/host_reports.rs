@@ -1,5 +1,5 @@
-//! Host reports from a hand-driven NodeSync client to real servers, and a server on a LAN inside the Service range. The
-//! last test needs root and iproute2.
+//! Tests host reports sent to real servers by a scripted NodeSync client, and a server whose LAN lies inside the
+//! Service range. The last test requires root and iproute2.
 
 use crate::common::{Cluster, eventually, run, service, text};
 use fairlead_proto::v1::agent_message::Kind;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
-/// One stream of node w1. It acknowledges every delta and reports no drift.
+/// A NodeSync stream for node `w1`. It acknowledges every delta and reports no drift.
 struct Stream {
     outbound: mpsc::UnboundedSender<AgentMessage>,
     /// The node's own addresses in the latest delta.
@@ -102,7 +102,7 @@ fn prints(cluster: &Cluster, args: &[&str], code: i32, part: &str) -> String {
     })
 }
 
-/// A Service with one ready pod at the node's first address.
+/// Returns the manifests of a Service and one ready pod at the node's first address.
 fn backed(name: &str) -> String {
     format!(
         "{}---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{app: {name}}}}}\n\
@@ -117,7 +117,7 @@ fn requesting(address: &str) -> String {
 }
 
 #[test]
-fn a_report_reaches_the_node_the_diagnostics_and_the_allocator() {
+fn report_reaches_node_status_diagnostics_and_allocator() {
     let cluster = Cluster::start(1);
     let stream = Stream::open(&cluster, 0, "192.0.2.1");
     cluster.ok(&["apply", "-f", "-"], &format!("{}---\n{}", backed("web"), backed("db")));
@@ -171,7 +171,7 @@ fn unchanged_and_flapping_reports_do_not_flood_the_log() {
 }
 
 #[test]
-fn a_report_survives_the_loss_of_the_leader() {
+fn report_survives_leader_failure() {
     let mut cluster = Cluster::start(3);
     eventually("machine version 9", || (cluster.status()["machineVersion"].as_u64()? >= 9).then_some(()));
     let leader = cluster.leader();
@@ -195,7 +195,7 @@ fn a_report_survives_the_loss_of_the_leader() {
 }
 
 #[test]
-fn a_report_is_stored_when_the_machine_version_rises() {
+fn report_is_stored_once_machine_version_rises() {
     // The version stays at 1 until every member has answered.
     let mut cluster = Cluster::prepare(3);
     (0..2).for_each(|index| cluster.start_server(index));
@@ -210,7 +210,7 @@ fn a_report_is_stored_when_the_machine_version_rises() {
 }
 
 #[test]
-fn a_node_changes_its_address_while_its_old_stream_is_open() {
+fn node_changes_address_while_old_stream_is_open() {
     let cluster = Cluster::start(3);
     eventually("machine version 9", || (cluster.status()["machineVersion"].as_u64()? >= 9).then_some(()));
     let old = Stream::open(&cluster, 0, "192.0.2.1");
@@ -226,19 +226,19 @@ fn a_node_changes_its_address_while_its_old_stream_is_open() {
     prints(&cluster, &["get", "endpoints", "web"], 0, "192.0.2.2:8080");
 
     eventually("the old stream ends", || old.is_closed().then_some(()));
-    assert_eq!(reported(&cluster, "new"), revision, "the old stream's report never came back");
+    assert_eq!(reported(&cluster, "new"), revision, "the old stream's report must not be stored again");
     assert!(!new.is_closed());
     assert_eq!(cluster.status()["alarms"], serde_json::json!([]));
 }
 
 #[test]
-fn a_report_is_removed_when_the_next_agent_sends_none() {
+fn report_is_removed_when_next_agent_sends_none() {
     let cluster = Cluster::start(1);
     let stream = Stream::open(&cluster, 0, "192.0.2.1");
     stream.send(Kind::Host(forwarding(HostConditionState::Failing, "stale")));
     let revision = reported(&cluster, "stale");
     let _downgraded = Stream::open(&cluster, 0, "192.0.2.1");
-    assert_eq!(reported(&cluster, "stale"), revision, "reconnecting writes nothing");
+    assert_eq!(reported(&cluster, "stale"), revision, "reconnecting must not write anything");
     eventually("the report is removed", || {
         std::thread::sleep(Duration::from_secs(1));
         (node(&cluster)["status"]["conditions"].as_array()?.len() == 1).then_some(())
@@ -246,7 +246,7 @@ fn a_report_is_removed_when_the_next_agent_sends_none() {
 }
 
 #[test]
-fn a_server_avoids_its_own_lan_before_any_agent_joins() {
+fn server_avoids_own_lan_before_any_agent_joins() {
     let net = Net::build("o");
     let mut cluster = Cluster::prepare(1);
     cluster.netns = Some(net.name("node"));

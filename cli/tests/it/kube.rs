@@ -1,13 +1,14 @@
-//! Kubernetes' API as bytes on a socket: what clients rely on, and what nobody should send.
+//! Tests the Kubernetes-compatible REST API at the HTTP level: the behaviour that clients rely on, and the rejection of
+//! malformed requests.
 //!
-//! Needs curl.
+//! Requires curl.
 
 use crate::common::{Cluster, eventually, service, text};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 
-/// What a request says beside its path.
+/// The parts of an HTTP request other than its path. Empty fields are omitted, and the method defaults to GET.
 #[derive(Default)]
 struct Asked<'a> {
     method: &'a str,
@@ -16,6 +17,7 @@ struct Asked<'a> {
     body: Vec<u8>,
 }
 
+/// A curl-based client for the REST API at the given address.
 struct Api(String);
 
 impl Api {
@@ -37,7 +39,7 @@ impl Api {
         }
         curl.arg(self.url(path)).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = curl.spawn().unwrap();
-        // A server that refuses a long body doesn't read it all.
+        // Ignore write errors: the server rejects an oversized body without reading all of it.
         let _ = child.stdin.take().unwrap().write_all(&asked.body);
         let output = child.wait_with_output().unwrap();
         let cut = output.stdout.iter().rposition(|byte| *byte == b'\n').unwrap();
@@ -77,15 +79,15 @@ struct Watch {
 }
 
 impl Watch {
-    /// The next event: its type, the object's name and revision.
+    /// Returns the next event's type, object name and revision.
     fn next(&mut self) -> (String, String, u64) {
-        let event = self.event().expect("the watch ended");
+        let event = self.event().expect("the watch ended unexpectedly");
         let word = |pointer: &str| event.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
         let revision = word("/object/metadata/resourceVersion").parse().unwrap_or(0);
         (word("/type"), word("/object/metadata/name"), revision)
     }
 
-    /// The next event as it is; `None`: the watch ended.
+    /// Returns the next event as JSON, or `None` if the watch has ended.
     fn event(&mut self) -> Option<Value> {
         let mut line = String::new();
         (self.lines.read_line(&mut line).unwrap() > 0).then(|| serde_json::from_str(&line).unwrap())
@@ -115,7 +117,7 @@ fn started() -> (Cluster, Api) {
 }
 
 #[test]
-fn lists_watches_and_revisions_are_kubernetes_and_the_same_as_over_grpc() {
+fn lists_and_watches_follow_kubernetes_revision_semantics() {
     let (cluster, api) = started();
     for name in ["a", "b", "c"] {
         assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest(name))).0, 201);
@@ -123,17 +125,17 @@ fn lists_watches_and_revisions_are_kubernetes_and_the_same_as_over_grpc() {
     let (_, all) = api.get(SERVICES);
     let revision: u64 = all["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
     assert_eq!((all["kind"].as_str(), all["items"].as_array().unwrap().len()), (Some("ServiceList"), 3));
-    // Pages of one revision, whatever happens in between.
+    // All pages reflect the same revision, despite the deletion in between.
     let (_, first) = api.get(&format!("{SERVICES}?limit=2"));
     assert_eq!(first["metadata"]["remainingItemCount"], 1);
     assert_eq!(api.write(("DELETE", &format!("{SERVICES}/c")), ("", Vec::new())).0, 200);
     let token = first["metadata"]["continue"].as_str().unwrap();
     let (_, rest) = api.get(&format!("{SERVICES}?limit=2&continue={token}"));
-    assert_eq!(rest["items"][0]["metadata"]["name"], "c", "as it was");
+    assert_eq!(rest["items"][0]["metadata"]["name"], "c", "the page must reflect the original revision");
     let exact = |revision: u64| api.get(&format!("{SERVICES}?resourceVersion={revision}&resourceVersionMatch=Exact"));
     assert_eq!(exact(revision).1["items"].as_array().unwrap().len(), 3);
     assert_eq!(exact(revision + 1_000).0, 504);
-    // What one face writes, the other one's watchers see, once and in order; a selector's, what it selects.
+    // A watch sees writes from both gRPC and REST, once and in order, filtered by its selector.
     let mut watch = api.watch(&format!("resourceVersion={revision}&labelSelector=app%20in%20(c,d)"));
     assert_eq!(watch.next().0, "DELETED");
     cluster.ok(&["apply", "-f", "-"], &service("other"));
@@ -141,13 +143,13 @@ fn lists_watches_and_revisions_are_kubernetes_and_the_same_as_over_grpc() {
     let (kind, name, at) = watch.next();
     assert_eq!((kind.as_str(), name.as_str()), ("ADDED", "d"));
     assert!(at > revision + 1);
-    // The state first, then its end, then what comes.
+    // A streaming list sends the initial state, followed by a bookmark.
     let mut watch = api.watch("sendInitialEvents=true&resourceVersionMatch=NotOlderThan&allowWatchBookmarks=true");
     let names: Vec<String> = (0..4).map(|_| watch.next().1).collect();
     assert_eq!(names, ["a", "b", "d", "other"]);
     let (kind, _, marked) = watch.next();
     assert!(kind == "BOOKMARK" && marked >= at);
-    // Metadata alone, YAML, and compressed lists.
+    // Content negotiation: metadata only, YAML, and the fallback from protobuf to JSON.
     let partial = "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io,application/json";
     let (_, slim) = api.json(SERVICES, &Asked { accept: partial, ..Asked::default() });
     assert_eq!((slim["kind"].as_str(), slim["items"][0].get("spec")), (Some("PartialObjectMetadataList"), None));
@@ -156,12 +158,12 @@ fn lists_watches_and_revisions_are_kubernetes_and_the_same_as_over_grpc() {
     let binary = Asked { accept: "application/vnd.kubernetes.protobuf, */*", ..Asked::default() };
     assert_eq!(api.json(SERVICES, &binary).1["kind"], "ServiceList");
     let one = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
-    assert_eq!(api.json(SERVICES, &Asked { accept: one, ..Asked::default() }).0, 406, "a list is none");
+    assert_eq!(api.json(SERVICES, &Asked { accept: one, ..Asked::default() }).0, 406, "a list cannot be served as a single object's metadata");
     assert_eq!(api.json(SERVICES, &Asked { accept: "text/html", ..Asked::default() }).0, 406);
 }
 
 #[test]
-fn an_object_that_leaves_a_selector_is_told_as_it_was_and_only_there() {
+fn object_leaving_selector_is_deleted_only_for_filtered_watch() {
     let (_cluster, api) = started();
     let (code, web) = api.write(("POST", SERVICES), ("application/json", manifest("web")));
     assert_eq!(code, 201);
@@ -177,7 +179,7 @@ fn an_object_that_leaves_a_selector_is_told_as_it_was_and_only_there() {
 }
 
 #[test]
-fn the_range_of_addresses_is_watched_like_any_object() {
+fn service_cidrs_can_be_watched() {
     let (_cluster, api) = started();
     let ranges = "/apis/networking.k8s.io/v1/servicecidrs";
     let (_, listed) = api.get(ranges);
@@ -190,7 +192,7 @@ fn the_range_of_addresses_is_watched_like_any_object() {
 }
 
 #[test]
-fn a_watch_from_a_forgotten_revision_begins_and_says_so_and_ends() {
+fn watch_from_compacted_revision_sends_410_event_and_ends() {
     let (mut cluster, api) = started();
     assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
     let revision: u64 = api.get(SERVICES).1["metadata"]["resourceVersion"].as_str().unwrap().parse().unwrap();
@@ -198,7 +200,8 @@ fn a_watch_from_a_forgotten_revision_begins_and_says_so_and_ends() {
     cluster.restore(&backup);
     eventually("the API", || (api.get("/version").0 == 200).then_some(()));
     let newest = api.get(SERVICES).1["metadata"]["resourceVersion"].as_str().unwrap().to_owned();
-    // kube-apiserver's answer, of its watch cache: 200, one event, the end; in a table's stream the Status is no table either.
+    // Like kube-apiserver's watch cache: HTTP 200, one error event, then the end of the stream. The Status is not
+    // converted even if a Table was requested.
     for accept in ["application/json", "application/json;as=Table;v=v1;g=meta.k8s.io,application/json"] {
         let asked = Asked { accept, ..Asked::default() };
         let (code, lines) = api.send(&format!("{SERVICES}?watch=true&resourceVersion={revision}"), &asked);
@@ -210,7 +213,7 @@ fn a_watch_from_a_forgotten_revision_begins_and_says_so_and_ends() {
         assert_eq!((kind, &status["code"], reason), (Some("ERROR"), &json!(410), Some("Expired")), "{event}");
         assert_eq!(status["message"], format!("too old resource version: {revision} ({newest})"));
     }
-    // A list as of then is refused as such, and a watch from the newest one goes on.
+    // A list at the compacted revision fails with 410, while a watch from the newest revision works.
     let exact = format!("{SERVICES}?resourceVersion={revision}&resourceVersionMatch=Exact");
     let (code, status) = api.get(&exact);
     assert_eq!((code, status["reason"].as_str()), (410, Some("Expired")));
@@ -220,7 +223,7 @@ fn a_watch_from_a_forgotten_revision_begins_and_says_so_and_ends() {
 }
 
 #[test]
-fn a_patch_is_made_of_the_object_that_is_however_many_write() {
+fn concurrent_patches_apply_to_current_object() {
     let (_cluster, api) = started();
     assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
     let path = format!("{SERVICES}/web");
@@ -237,9 +240,9 @@ fn a_patch_is_made_of_the_object_that_is_however_many_write() {
         }
     });
     let (_, web) = api.get(&path);
-    assert_eq!(web["metadata"]["annotations"].as_object().unwrap().len(), 40, "none was lost");
-    assert_eq!(web["metadata"]["generation"], 1, "the spec is as it was");
-    // A revision is a condition; without a change there is no new one.
+    assert_eq!(web["metadata"]["annotations"].as_object().unwrap().len(), 40, "no patch may be lost");
+    assert_eq!(web["metadata"]["generation"], 1, "annotations must not change the generation");
+    // A no-op patch creates no new revision, and a `resourceVersion` in a patch is a precondition.
     let revision = web["metadata"]["resourceVersion"].clone();
     let nothing = json!({"metadata": {"annotations": {"k0-0": "x"}}}).to_string().into_bytes();
     let (_, same) = api.write(("PATCH", &path), ("application/merge-patch+json", nothing));
@@ -247,7 +250,7 @@ fn a_patch_is_made_of_the_object_that_is_however_many_write() {
     let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}}).to_string().into_bytes();
     let (code, refused) = api.write(("PATCH", &path), ("application/merge-patch+json", stale));
     assert_eq!((code, refused["reason"].as_str()), (409, Some("Conflict")));
-    // Who owns what.
+    // Field ownership with server-side apply.
     let apply = |manager: &str, port: u16, force: bool| {
         let path = format!("{path}?fieldManager={manager}&force={force}");
         let config = format!(
@@ -259,18 +262,19 @@ fn a_patch_is_made_of_the_object_that_is_however_many_write() {
     let (code, conflict) = apply("two", 9090, false);
     assert_eq!((code, &conflict["details"]["causes"][0]["reason"]), (409, &json!("FieldManagerConflict")));
     assert_eq!(apply("two", 9090, true).1["spec"]["ports"][0]["targetPort"], 9090);
-    assert_eq!(api.write(("PATCH", &path), ("application/apply-patch+yaml", b"{}".to_vec())).0, 422, "who applies?");
+    assert_eq!(api.write(("PATCH", &path), ("application/apply-patch+yaml", b"{}".to_vec())).0, 422, "server-side apply requires a field manager");
 }
 
 #[test]
-fn a_status_is_kept_whole_and_what_is_only_shown_of_it_is_not_written_back() {
+fn status_keeps_unknown_fields_and_ignores_derived_ones() {
     let (_cluster, api) = started();
     let pods = "/api/v1/namespaces/default/pods";
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     assert_eq!(api.write(("POST", pods), ("application/json", pod.to_string().into_bytes())).0, 201);
     let (path, status) = (format!("{pods}/p"), format!("{pods}/p/status"));
     let ready = |pod: &Value| pod["status"]["containerStatuses"][0]["ready"].clone();
-    // Fairlead reads no quality of service; a client that writes the status has it, and the containers as they were shown.
+    // Fairlead does not use `qosClass`, but stores it. The container statuses that the client sends back are derived,
+    // so they follow the new Ready condition.
     let (code, mut live) = api.get(&path);
     assert_eq!((code, ready(&live)), (200, json!(false)));
     live["status"]["qosClass"] = json!("Burstable");
@@ -278,14 +282,14 @@ fn a_status_is_kept_whole_and_what_is_only_shown_of_it_is_not_written_back() {
     let (code, written) = api.write(("PUT", &status), ("application/json", live.to_string().into_bytes()));
     assert_eq!((code, ready(&written)), (200, json!(true)), "{written}");
     assert_eq!(written["status"]["qosClass"], "Burstable");
-    // Whoever writes the pod leaves its status, and a status is no change of the spec.
+    // Updating the pod leaves its status alone, and a status update does not change the generation.
     let mut whole = written.clone();
     whole["status"] = json!({"qosClass": "Guaranteed"});
     whole["metadata"]["labels"] = json!({"a": "b"});
     let (code, written) = api.write(("PUT", &path), ("application/json", whole.to_string().into_bytes()));
     assert_eq!((code, &written["status"]["qosClass"], ready(&written)), (200, &json!("Burstable"), json!(true)));
     assert_eq!(written["metadata"]["generation"], 1);
-    // Nor does a container's environment change.
+    // A container's environment is immutable.
     let mut other = written.clone();
     other["spec"]["containers"][0]["env"] = json!([{"name": "A", "value": "c"}]);
     let (code, refused) = api.write(("PUT", &path), ("application/json", other.to_string().into_bytes()));
@@ -293,7 +297,7 @@ fn a_status_is_kept_whole_and_what_is_only_shown_of_it_is_not_written_back() {
 }
 
 #[test]
-fn who_sends_far_too_much_hears_so_in_each_version_of_http() {
+fn oversized_body_is_rejected_over_http1_and_http2() {
     let (cluster, api) = started();
     let file = cluster.dir.path().join("long");
     std::fs::write(&file, vec![b' '; 20 * 1024 * 1024]).unwrap();
@@ -308,7 +312,7 @@ fn who_sends_far_too_much_hears_so_in_each_version_of_http() {
 }
 
 #[test]
-fn what_nobody_should_send_is_refused_and_loses_nothing() {
+fn malformed_writes_are_rejected_without_side_effects() {
     let (cluster, api) = started();
     assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
     let web = format!("{SERVICES}/web");
@@ -368,7 +372,7 @@ fn what_nobody_should_send_is_refused_and_loses_nothing() {
 }
 
 #[test]
-fn what_nobody_should_ask_for_is_refused() {
+fn malformed_reads_are_rejected() {
     let (cluster, api) = started();
     assert_eq!(api.write(("POST", SERVICES), ("application/json", manifest("web"))).0, 201);
     for (path, code) in [
@@ -408,7 +412,7 @@ fn names(list: &Value) -> Vec<String> {
 }
 
 #[test]
-fn slices_written_by_hand_are_objects_beside_the_rendered_ones() {
+fn custom_and_derived_slices_are_listed_and_watched_together() {
     let (_cluster, api) = started();
     let post =
         |path: &str, body: &Value| api.write(("POST", path), ("application/json", body.to_string().into_bytes()));
@@ -430,7 +434,8 @@ fn slices_written_by_hand_are_objects_beside_the_rendered_ones() {
     let (code, generated) = post(SLICES, &generated);
     assert_eq!((code, &generated["endpoints"]), (201, &json!([])), "{generated}");
     let third = generated["metadata"]["name"].as_str().unwrap();
-    // One list, by name; pages of it, as of one revision, whatever happens meanwhile; tables; selectors.
+    // Both kinds form one list, sorted by name. Pagination stays at one revision despite concurrent writes, and
+    // selectors and tables work.
     let (_, all) = api.get(SLICES);
     let mut sorted = vec!["b-0".to_owned(), "b-1".to_owned(), third.to_owned()];
     sorted.sort();
@@ -466,18 +471,19 @@ fn slices_written_by_hand_are_objects_beside_the_rendered_ones() {
         table["rows"][0]["cells"].as_array().unwrap()[..4],
         [json!("b-1"), json!("IPv4"), json!("8080"), json!("192.0.2.1")]
     );
-    // What happened, in one order: each change of an own slice once, and none of the rendered ones, which stayed what they were.
+    // The watch delivers each change to a custom slice once and in order, and nothing for the derived slices, which did
+    // not change.
     let mut watch = api.watch_at(SLICES, &format!("resourceVersion={from}"));
     let mut told: Vec<(String, String, u64)> = (0..3).map(|_| watch.next()).collect();
     assert_eq!(told.iter().map(|(_, name, _)| name.as_str()).collect::<Vec<_>>(), ["b-1", "b-0", third]);
     assert!(told.iter().all(|(kind, ..)| kind == "ADDED") && told.is_sorted_by_key(|(_, _, at)| *at), "{told:?}");
-    // Resumed after the slice, before the record that follows from it.
+    // Resume right after the first slice's event, before the Endpoints update that it caused.
     let mut watch = api.watch_at(SLICES, &format!("resourceVersion={}", told.remove(0).2));
     assert_eq!(watch.next().1, "b-0");
 }
 
 #[test]
-fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
+fn writes_to_derived_objects_have_no_effect() {
     let (_cluster, api) = started();
     let send = |method: &str, path: &str, body: &Value| {
         api.write((method, path), ("application/json", body.to_string().into_bytes()))
@@ -502,7 +508,7 @@ fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
         let (code, answer) = api.write((method, &path), (media_type, body.into_bytes()));
         assert_eq!(code, 200, "{method} {media_type}: {answer}");
         if method == "DELETE" {
-            // kubectl waits until there is another uid.
+            // kubectl waits until the object's UID differs from the one in this response.
             assert_eq!((&answer["kind"], &answer["status"]), (&json!("Status"), &json!("Success")));
             assert_ne!(answer["details"]["uid"], shown["metadata"]["uid"]);
         } else {
@@ -510,7 +516,8 @@ fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
         }
         assert_eq!(api.get(&at).1, shown);
     }
-    // So do Endpoints with a selector, and events of the servers; what a writer expects holds for them, too.
+    // The same holds for the Endpoints of a Service with a selector and for server-generated events. Preconditions are
+    // still enforced.
     let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}}).to_string().into_bytes();
     let event = names(&api.get(&format!("{EVENTS}?fieldSelector=involvedObject.name=web")).1).remove(0);
     for path in [&at, &format!("{ENDPOINTS}/web"), &format!("{EVENTS}/{event}")] {
@@ -525,7 +532,7 @@ fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
         assert_eq!(send("DELETE", path, &json!({})).1["status"], "Success", "{path}");
         assert_eq!(api.get(path).1, shown);
     }
-    assert_eq!(send("DELETE", &format!("{SLICES}/web-fl-zzzzz"), &json!({})).0, 404, "there is none");
+    assert_eq!(send("DELETE", &format!("{SLICES}/web-fl-zzzzz"), &json!({})).0, 404, "the slice does not exist");
     let own = json!({"metadata": {"name": "own"}, "subsets": [{"addresses": [{"ip": "192.0.2.3"}]}]});
     assert_eq!(send("POST", ENDPOINTS, &own).0, 201);
     let (code, gone) = send("DELETE", ENDPOINTS, &json!({}));
@@ -542,11 +549,11 @@ fn what_servers_derive_stays_as_it_is_whoever_writes_it() {
         invalid["message"].as_str().unwrap().starts_with("EndpointSlice.discovery.k8s.io \"db-fl-bcdfg\" is invalid"),
         "{invalid}"
     );
-    assert_eq!(send("PUT", &format!("{SLICES}/nope"), &slice("nope", "db", &[])).0, 404, "a PUT makes none");
+    assert_eq!(send("PUT", &format!("{SLICES}/nope"), &slice("nope", "db", &[])).0, 404, "a PUT must not create a slice");
 }
 
 #[test]
-fn slices_have_dry_runs_preconditions_and_owners_and_stand_in_endpoints() {
+fn custom_slices_support_write_options_and_appear_in_endpoints() {
     let (_cluster, api) = started();
     let send = |method: &str, path: &str, body: &Value| {
         api.write((method, path), ("application/json", body.to_string().into_bytes()))
@@ -568,7 +575,7 @@ fn slices_have_dry_runs_preconditions_and_owners_and_stand_in_endpoints() {
     assert_eq!(apply("two", "192.0.2.1", true).0, 200);
     let wrong = json!({"preconditions": {"uid": "another"}});
     assert_eq!(send("DELETE", &format!("{SLICES}/db-1"), &wrong).0, 409);
-    // Endpoints show what the slice gives; read and written back they stay what they were, and deleted they are there again.
+    // The Endpoints show the slice's addresses. Writing them back unchanged or deleting them has no effect.
     let record = format!("{ENDPOINTS}/db");
     let (_, given) = api.get(&record);
     assert_eq!(given["subsets"][0]["addresses"], json!([{"ip": "192.0.2.1"}]));
@@ -583,7 +590,7 @@ fn slices_have_dry_runs_preconditions_and_owners_and_stand_in_endpoints() {
 }
 
 #[test]
-fn a_dual_stack_cluster_gives_and_takes_the_second_address_by_policy() {
+fn ip_family_policy_adds_and_removes_second_cluster_ip() {
     let mut cluster = Cluster::prepare(1);
     cluster.flags = ["--service-cidr", "10.96.0.0/12,fd00:96::/112"].map(str::to_owned).to_vec();
     cluster.start_all();
@@ -613,7 +620,7 @@ fn a_dual_stack_cluster_gives_and_takes_the_second_address_by_policy() {
     let (_, record) = api.get("/api/v1/namespaces/default/endpoints/web");
     let first = &record["subsets"][0]["addresses"];
     assert_eq!((first.as_array().unwrap().len(), &first[0]["ip"]), (1, &json!("10.1.0.1")));
-    // As `kubectl edit` does it: all of it goes back, with another policy.
+    // Send the whole object back with a different policy, as `kubectl edit` does.
     let mut edited = made.clone();
     edited["spec"]["ipFamilyPolicy"] = "SingleStack".into();
     let path = format!("{SERVICES}/web");

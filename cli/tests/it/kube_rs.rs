@@ -1,7 +1,9 @@
-//! The crate `kube`, as operators are built on it, against a server with certificates and an agent. What is expected was written
-//! from Kubernetes' documentation (API conventions, API concepts, server-side apply) and from what kube-proxy asks for.
+//! Tests the `kube` crate, which operators are built on, against a server with TLS and an agent.
 //!
-//! One server for all of it: the last parts restart it and take its past away.
+//! The expectations are based on the Kubernetes documentation (API conventions, API concepts, server-side apply) and on
+//! the requests that kube-proxy makes.
+//!
+//! All steps share one server. The last steps restart it and discard its history.
 
 mod objects;
 mod others;
@@ -19,17 +21,17 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Where everything happens.
+/// The namespace that all steps use.
 const TEAM: &str = "team";
 
-/// The client of a kubeconfig that `fairlead kubeconfig` made.
+/// Builds a client from a kubeconfig written by `fairlead kubeconfig`.
 async fn client(kubeconfig: &Path) -> Client {
     let read = Kubeconfig::read_from(kubeconfig).unwrap();
     let config = Config::from_custom_kubeconfig(read, &KubeConfigOptions::default()).await.unwrap();
     Client::try_from(config).unwrap()
 }
 
-/// An object as a program would write it down.
+/// Deserializes a typed object from JSON.
 fn object<K: DeserializeOwned>(value: Value) -> K {
     serde_json::from_value(value).unwrap()
 }
@@ -41,7 +43,7 @@ fn service(name: &str, app: &str, port: u16) -> Service {
     }))
 }
 
-/// A pod that runs, as its kubelet would say.
+/// Returns a running, ready Pod, with the status that a kubelet would report.
 fn pod(name: &str, app: &str, address: &str) -> Pod {
     object(json!({
         "metadata": {"name": name, "labels": {"app": app}},
@@ -53,11 +55,11 @@ fn pod(name: &str, app: &str, address: &str) -> Pod {
     }))
 }
 
-/// The refusal of what must be refused.
+/// Returns the API error in `result`. Panics on any other outcome.
 fn refused<T: std::fmt::Debug>(result: kube::Result<T>) -> Status {
     match result {
         Err(kube::Error::Api(status)) => *status,
-        other => panic!("no refusal: {other:?}"),
+        other => panic!("expected an API error, got {other:?}"),
     }
 }
 
@@ -65,20 +67,20 @@ fn as_manager(name: &str) -> PostParams {
     PostParams { field_manager: Some(name.to_owned()), ..PostParams::default() }
 }
 
-/// Asks until it is so, at most a minute: machines are busy.
+/// Polls `attempt` until it returns a value. Panics after 60 s, which allows for busy machines.
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut attempt: impl FnMut() -> F) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         if let Some(answer) = attempt().await {
             return answer;
         }
-        assert!(Instant::now() < deadline, "not within 60 s: {what}");
+        assert!(Instant::now() < deadline, "timed out after 60 s waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kube_rs_finds_what_it_finds_with_kubernetes() {
+async fn kube_rs_behaves_as_with_kubernetes() {
     let mut cluster = Cluster::start_secure(1, &[]);
     let (admin, bob) = cluster.kubeconfigs(TEAM);
     let _agent = cluster.agent("a1");
@@ -106,7 +108,7 @@ async fn kube_rs_finds_what_it_finds_with_kubernetes() {
     found.keep("kube-rs");
 }
 
-/// Every part of the message is there.
+/// Asserts that the status message contains every one of `parts`.
 fn says(status: &Status, parts: &[&str]) {
     for part in parts {
         assert!(status.message.contains(part), "{part:?}: {status:?}");

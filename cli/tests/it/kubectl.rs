@@ -1,7 +1,9 @@
-//! Real kubectl, new and old, against a server: a session whose expected output was written from Kubernetes' documentation
-//! (`kubectl/session.txt`), and access with certificates and tokens.
+//! Runs kubectl 1.34 and 1.20 against a server.
 //!
-//! Needs `deploy/build/kubectl.sh` to have fetched both, or the network to do so.
+//! Covers a scripted session (`kubectl/session.txt`), whose expected output is based on the Kubernetes documentation,
+//! and access control with certificates and tokens.
+//!
+//! `deploy/build/kubectl.sh` fetches both versions, which needs network access the first time.
 
 use crate::common::{Cluster, FAIRLEAD, eventually, run, text};
 use crate::conformance::Found;
@@ -10,36 +12,37 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The folder of both clients; fetched, if need be.
+/// Returns the directory that holds both kubectl versions, fetching them if necessary.
 fn clients() -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/build/kubectl.sh");
     let output = Command::new(script).output().unwrap();
-    assert!(output.status.success(), "kubectl can't be fetched: {}", text(&output.stderr));
+    assert!(output.status.success(), "failed to fetch kubectl: {}", text(&output.stderr));
     PathBuf::from(text(&output.stdout).trim())
 }
 
-/// A step of the session.
+/// One step of the scripted session.
 #[derive(Debug, Default)]
 struct Step {
     line: usize,
-    /// Only this client.
+    /// If set, the step runs only with this kubectl version.
     only: Option<String>,
-    /// Shell words before and after `kubectl`.
+    /// The variable assignments that precede `kubectl` on the command line.
     variables: String,
     arguments: String,
-    /// It goes on while others run.
+    /// Whether the command keeps running while later steps execute.
     background: bool,
-    /// The end of the one in the background.
+    /// Whether this step stops the background command and checks its output.
     stop: bool,
-    /// The whole output, or lines that it must have.
+    /// The complete expected output. Ignored if `required_lines` is not empty.
     expected: Vec<String>,
+    /// Lines that must appear somewhere in the output.
     somewhere: Vec<String>,
     code: i32,
-    /// How this is not what Kubernetes does.
+    /// How the expected behaviour differs from Kubernetes.
     differs: Vec<String>,
 }
 
-/// What a comment says of a difference: all after the word, to the comment's end.
+/// Returns the text that follows `differs: ` in a script comment, if any.
 fn difference(comment: &str) -> Option<String> {
     comment.split_once("differs: ").map(|(_, how)| how.trim().to_owned())
 }
@@ -64,7 +67,7 @@ fn steps(text: &str) -> Vec<Step> {
         if line.is_empty() {
             continue;
         }
-        // A client's mark stands between a comment and its step.
+        // A version marker (`@1.20`) may come between a comment and its step.
         if !line.starts_with('@') {
             comment.clear();
         }
@@ -79,7 +82,7 @@ fn steps(text: &str) -> Vec<Step> {
         } else if let Some((variables, arguments)) = line.split_once("$ ").filter(|(before, _)| before.contains('=')) {
             steps.push(begin(arguments, variables, false, only.take()));
         } else {
-            let step = steps.last_mut().expect("a step before its output");
+            let step = steps.last_mut().expect("expected output follows a step");
             step.differs.extend(differs);
             match line.chars().next() {
                 Some('>' | '!') => step.expected.push(line[1..].trim().to_owned()),
@@ -92,7 +95,7 @@ fn steps(text: &str) -> Vec<Step> {
     steps
 }
 
-/// The row of docs/kubernetes.md that a command belongs to.
+/// Returns the row of the table in `docs/kubernetes.md` that a command belongs to.
 fn row(arguments: &str) -> &str {
     let has = |word: &str| arguments.split_whitespace().any(|one| one == word || one.starts_with(&format!("{word}=")));
     let mut words = arguments.split_whitespace();
@@ -119,14 +122,15 @@ fn row(arguments: &str) -> &str {
     }
 }
 
-/// Whether a printed line is what is expected; blanks count as one, words in angle brackets stand for what they say.
+/// Returns whether `printed` matches `expected`. Runs of whitespace count as one space, and placeholders such as `<ip>`
+/// match any value of that kind.
 fn fits(expected: &str, printed: &str) -> bool {
     let mut pattern: VecDeque<String> = pieces(expected).into();
     let printed = printed.split_whitespace().collect::<Vec<_>>().join(" ");
     matches(&mut pattern, &printed)
 }
 
-/// A line as literal pieces and placeholders.
+/// Splits a line into literal pieces and placeholders.
 fn pieces(line: &str) -> Vec<String> {
     let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
     let (mut pieces, mut rest) = (Vec::new(), line.as_str());
@@ -172,7 +176,7 @@ fn matches(pattern: &mut VecDeque<String>, printed: &str) -> bool {
     ends.into_iter().any(|end| matches(&mut pattern.clone(), &printed[end..]))
 }
 
-/// One client and its server.
+/// The state of a scripted session with one kubectl version.
 struct Session {
     client: &'static str,
     kubectl: PathBuf,
@@ -183,7 +187,7 @@ struct Session {
 }
 
 impl Session {
-    /// The step as a shell runs it.
+    /// Builds the shell command that runs `step`.
     fn command(&self, step: &Step) -> Command {
         let files = self.files.display().to_string();
         let variables = match step.variables.trim().strip_prefix("EDIT=") {
@@ -200,7 +204,7 @@ impl Session {
 
     fn play(&mut self, step: &Step) {
         if step.stop {
-            let (mut child, log) = self.background.take().expect("something in the background");
+            let (mut child, log) = self.background.take().expect("a background command is running");
             let printed = || std::fs::read_to_string(&log).unwrap();
             let deadline = Instant::now() + Duration::from_secs(10);
             while Instant::now() < deadline && self.differs(step, &printed()).is_some() {
@@ -213,13 +217,13 @@ impl Session {
         if step.background {
             let log = self.kubeconfig.with_file_name("background.log");
             let file = std::fs::File::create(&log).unwrap();
-            // The shell is replaced, so that it is kubectl that ends.
+            // Use `exec`, so that killing the child kills kubectl and not just the shell.
             let line = format!("exec {} {}", self.kubectl.display(), step.arguments);
             let mut command = Command::new("bash");
             command.args(["-c", &line]).env("KUBECONFIG", &self.kubeconfig).stdin(Stdio::null());
             let child = command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
             self.background = Some((child, log));
-            // It has to be there before what comes next.
+            // Give the command time to connect before the next step runs.
             std::thread::sleep(Duration::from_millis(1_500));
             return;
         }
@@ -292,22 +296,22 @@ fn play(client: &'static str) {
 }
 
 #[test]
-fn kubectl_1_34_prints_what_it_prints_with_kubernetes() {
+fn kubectl_1_34_session_matches_expected_output() {
     play("1.34");
 }
 
 #[test]
-fn kubectl_1_20_prints_what_it_prints_with_kubernetes() {
+fn kubectl_1_20_session_matches_expected_output() {
     play("1.20");
 }
 
 #[test]
-fn the_table_in_kubernetes_md_is_what_the_last_runs_found() {
+fn compatibility_table_matches_recorded_results() {
     crate::conformance::check_document();
 }
 
 #[test]
-fn a_comment_about_a_difference_is_of_the_step_that_it_stands_at() {
+fn difference_comment_attaches_to_its_step() {
     let text = "# differs: more\n# of it.\n@1.20\n$ get ns\n# Each. differs: one.\n> a\n\n# plain\n$ get svc -w\n";
     let told: Vec<_> = steps(text).into_iter().map(|step| (row(&step.arguments).to_owned(), step.differs)).collect();
     assert_eq!(
@@ -317,7 +321,7 @@ fn a_comment_about_a_difference_is_of_the_step_that_it_stands_at() {
 }
 
 #[test]
-fn placeholders_stand_for_what_they_say_and_blanks_count_as_one() {
+fn line_matching_handles_placeholders_and_whitespace() {
     assert!(fits(
         "web ClusterIP <ip> <none> 80:<port>/TCP <age>",
         "web   ClusterIP  10.96.0.1   <none>  80:30001/TCP   5s"
@@ -329,7 +333,7 @@ fn placeholders_stand_for_what_they_say_and_blanks_count_as_one() {
 }
 
 #[test]
-fn certificates_and_roles_hold_for_kubectl_too() {
+fn kubectl_is_subject_to_certificates_and_roles() {
     let cluster = Cluster::start_secure(1, &[]);
     let folder = cluster.dir.path();
     let url = format!("https://{}", cluster.https(0));
@@ -342,16 +346,16 @@ fn certificates_and_roles_hold_for_kubectl_too() {
         let output = run(&mut command, "");
         (output.status.success(), format!("{}{}", text(&output.stdout), text(&output.stderr)))
     };
-    eventually("an answer", || with(&admin, "get namespaces").0.then_some(()));
+    eventually("the API responds", || with(&admin, "get namespaces").0.then_some(()));
     assert_eq!(with(&admin, "create namespace team"), (true, "namespace/team created\n".to_owned()));
-    // Nobody is somebody by asking nicely.
+    // An unknown token is rejected.
     let nobody = folder.join("nobody.kubeconfig");
     let mut file: serde_json::Value = serde_saphyr::from_str(&std::fs::read_to_string(&admin).unwrap()).unwrap();
     file["users"][0]["user"] = serde_json::json!({"token": "guessed"});
     std::fs::write(&nobody, file.to_string()).unwrap();
     let (let_in, said) = with(&nobody, "get services -n team");
     assert!(!let_in && said.contains("Unauthorized"), "{said}");
-    // A viewer of one namespace.
+    // A viewer in one namespace.
     let bob = folder.join("bob.yaml");
     std::fs::write(&bob, cluster.ok(&["user", "create", "bob"], "")).unwrap();
     cluster.ok(&["auth", "bind", "user:bob", "--role", "viewer", "-n", "team"], "");
@@ -365,7 +369,7 @@ fn certificates_and_roles_hold_for_kubectl_too() {
     let (let_in, said) = with(&bobs, "get services -n default");
     let expected = "Error from server (Forbidden): services is forbidden: User \"bob\" cannot list resource \"services\" in API group \"\" in the namespace \"default\"";
     assert!(!let_in && said.starts_with(expected), "{said}");
-    // The administrator may ask as bob, and may then do what bob may; nobody gets more by that.
+    // The administrator may impersonate bob, and then has only bob's permissions. Bob may not impersonate anyone.
     let (let_in, said) = with(&admin, "create service clusterip web --tcp=80:80 -n team --as bob");
     assert!(!let_in && said.contains("user:bob has no role editor"), "{said}");
     assert_eq!(with(&admin, "auth can-i list services -n team --as bob").1.trim(), "yes");
@@ -374,13 +378,13 @@ fn certificates_and_roles_hold_for_kubectl_too() {
     assert_eq!(with(&bobs, "auth can-i list services -n team").1.trim(), "yes");
     let (let_in, said) = with(&bobs, "auth can-i create services -n team");
     assert!(!let_in && said.trim().starts_with("no"), "{said}");
-    // What was refused is in the audit log, as every write.
+    // The audit log records every write, including denied ones.
     let log = std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
     assert!(log.contains("namespaces//team") && log.contains("services/team/web"), "{log}");
 }
 
 #[test]
-fn a_token_is_all_that_kubectl_needs() {
+fn kubectl_authenticates_with_bearer_token() {
     let cluster = Cluster::start_secure(1, &[]);
     let folder = cluster.dir.path();
     cluster.ok(&["create", "namespace", "team"], "");
@@ -421,10 +425,10 @@ fn a_token_is_all_that_kubectl_needs() {
     watch.arg("--kubeconfig").arg(&bobs).args(["get", "services", "--watch"]).env("HOME", folder);
     let mut watch = crate::common::Process::start(&mut watch, folder.join("watch.log"));
     cluster.ok(&["apply", "-n", "team", "-f", "-"], &crate::common::service("web"));
-    eventually("the watch", || watch.output().contains("web").then_some(()));
+    eventually("the watch reports the Service", || watch.output().contains("web").then_some(()));
     let id = token.split('.').nth(1).unwrap();
     cluster.ok(&["user", "token", "delete", id], "");
-    assert!(watch.wait(Duration::from_secs(20)).is_some(), "it goes on: {}", watch.output());
+    assert!(watch.wait(Duration::from_secs(20)).is_some(), "the watch outlived its token: {}", watch.output());
     let mut again = Command::new(&kubectl);
     let output = run(again.arg("--kubeconfig").arg(&bobs).args(["get", "services"]).env("HOME", folder), "");
     let said = text(&output.stderr);

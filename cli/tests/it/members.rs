@@ -1,4 +1,4 @@
-//! Members come, vote, lead and leave, as real processes with TLS.
+//! Tests membership changes with real server processes: joining, promotion, draining, removal and recovery.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, service, text};
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ fn said(output: &Output) -> String {
     format!("{}{}", text(&output.stdout), text(&output.stderr))
 }
 
-/// A server beside a cluster.
+/// An additional server that joins an existing cluster.
 struct Newcomer {
     name: String,
     dir: PathBuf,
@@ -54,7 +54,7 @@ fn at(cluster: &Cluster, port: u16, args: &[&str]) -> Output {
 }
 
 #[test]
-fn a_server_joins_reads_votes_and_leaves_for_good() {
+fn server_joins_is_promoted_and_is_removed_permanently() {
     let mut cluster = Cluster::start_secure(3, &[]);
     cluster.ok(&["apply", "-f", "-"], &service("before"));
     let how = cluster.ok(&["member", "add", "n4"], "");
@@ -66,54 +66,55 @@ fn a_server_joins_reads_votes_and_leaves_for_good() {
     let mut n4 = newcomer(&cluster, 1, ("n4", "n4"));
     n4.command.env("FAIRLEAD_TOKEN", token(&cluster));
     let mut process = n4.start();
-    eventually("a learner", || (role(&cluster, "n4")? == "learner").then_some(()));
-    // A learner serves what every server serves, and passes writes on.
-    eventually("a read there", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    eventually("n4 is a learner", || (role(&cluster, "n4")? == "learner").then_some(()));
+    // A learner serves reads like any other server, and forwards writes.
+    eventually("a read succeeds on n4", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
     let written = at(&cluster, n4.grpc, &["create", "namespace", "there"]);
     assert!(written.status.success(), "{}", said(&written));
-    eventually("it votes", || cluster.run(&["member", "promote", "n4"], "").status.success().then_some(()));
+    eventually("n4 is promoted", || cluster.run(&["member", "promote", "n4"], "").status.success().then_some(()));
     assert_eq!(role(&cluster, "n4").unwrap(), "voter");
     let again = cluster.run(&["member", "promote", "n4"], "");
     assert!(said(&again).contains("votes already"), "{}", said(&again));
-    // It comes back by itself, without flags of joining.
+    // After a crash, it rejoins from its stored state.
     process.kill_9();
     let mut process = n4.start();
-    eventually("it is back", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
-    // It leads when asked to, and two of the founders may die.
+    eventually("n4 serves reads again", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    // It accepts a leadership transfer.
     cluster.ok(&["operator", "transfer-leader", "n4"], "");
-    eventually("it leads", || (role(&cluster, "n4")? == "leader").then_some(()));
+    eventually("n4 is the leader", || (role(&cluster, "n4")? == "leader").then_some(()));
     cluster.ok(&["apply", "-f", "-"], &service("under-n4"));
-    // A learner whose log begins before its leader was a member gets it all the same.
+    // A new learner catches up even though the log starts before the current leader became a member.
     let mut n5 = newcomer(&cluster, 1, ("n5", "n5"));
     n5.command.env("FAIRLEAD_TOKEN", token(&cluster));
     let mut second = n5.start();
-    eventually("a read at n5", || at(&cluster, n5.grpc, &["get", "svc", "under-n4"]).status.success().then_some(()));
+    eventually("a read succeeds on n5", || at(&cluster, n5.grpc, &["get", "svc", "under-n4"]).status.success().then_some(()));
     cluster.ok(&["member", "remove", "n5"], "");
     second.kill_9();
-    // Another server that says it is n4 is refused, with or without a token.
+    // A second server named n4 is rejected, even with a valid token.
     let mut thief = newcomer(&cluster, 1, ("n4", "thief"));
     thief.command.env("FAIRLEAD_TOKEN", token(&cluster));
     let refused = run(&mut thief.command, "");
     assert!(said(&refused).contains("a member is called \"n4\" already"), "{}", said(&refused));
-    // The leader hands over before it is removed; it hears of it, says so and stops, and can't come back.
+    // The leader transfers leadership before it is removed. It then logs its removal and exits, and it cannot rejoin.
     let removed = cluster.ok(&["member", "remove", "n4"], "");
     assert!(removed.contains("n4 is no member any more"), "{removed}");
-    let ended = process.wait(Duration::from_secs(30)).expect("it stops by itself");
+    let ended = process.wait(Duration::from_secs(30)).expect("the removed server exits");
     assert!(!ended.success() && process.output().contains("was removed from the cluster"), "{}", process.output());
     let mut back = n4.start();
-    let ended = back.wait(Duration::from_secs(60)).expect("it stops again");
+    let ended = back.wait(Duration::from_secs(60)).expect("the removed server exits after a restart");
     assert!(!ended.success() && back.output().contains("was removed from the cluster"), "{}", back.output());
     assert_eq!(role(&cluster, "n4"), None);
-    // The name may be another's, with another id; its disk gone, it is not let in as itself.
+    // The name can be reused by a new member with a different ID. If that member loses its data, it cannot rejoin under
+    // the same identity.
     let mut next = newcomer(&cluster, 1, ("n4", "n4-new"));
     next.command.env("FAIRLEAD_TOKEN", token(&cluster));
     let mut process = next.start();
-    eventually("another n4", || (role(&cluster, "n4")? == "learner").then_some(()));
-    // One that never ran has lost nothing, and may start.
-    eventually("it runs", || at(&cluster, next.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    eventually("the new n4 is a learner", || (role(&cluster, "n4")? == "learner").then_some(()));
+    // Wait until it has run: a member that never ran has no data to lose and would be allowed to start.
+    eventually("the new n4 serves reads", || at(&cluster, next.grpc, &["get", "svc", "before"]).status.success().then_some(()));
     process.kill_9();
     std::fs::remove_dir_all(next.dir.join("db")).unwrap();
-    // However often it is started.
+    // Every restart is rejected, not just the first.
     for _ in 0..2 {
         let refused = run(&mut next.command, "");
         assert!(said(&refused).contains("is gone: remove it"), "{}", said(&refused));
@@ -121,13 +122,14 @@ fn a_server_joins_reads_votes_and_leaves_for_good() {
     std::fs::remove_file(next.dir.join("joined.json")).unwrap();
     let refused = run(&mut next.command, "");
     assert!(said(&refused).contains("this is not its data"), "{}", said(&refused));
-    // A quorum is not given away.
+    // A removal that would lose the quorum is rejected.
     let follower = (0..3).find(|index| *index != cluster.leader()).unwrap();
     cluster.servers[follower].as_mut().unwrap().kill_9();
     let leader = cluster.leader();
     let other = (0..3).find(|index| *index != leader && *index != follower).unwrap();
     let name = format!("n{}", other + 1);
-    // At once, also before its silence is noticed: a change that has begun can't be taken back.
+    // It must be rejected even before the follower's failure is detected, because a membership change cannot be undone
+    // once it has started.
     let refused = cluster.run(&["member", "remove", &name], "");
     assert!(said(&refused).contains("would have no quorum"), "{}", said(&refused));
     let nobody = cluster.run(&["member", "remove", "n9"], "");
@@ -136,11 +138,11 @@ fn a_server_joins_reads_votes_and_leaves_for_good() {
 }
 
 #[test]
-fn a_drained_member_does_not_lead_until_it_is_put_back_also_after_its_restart() {
+fn drained_member_does_not_lead_until_undrained_across_restarts() {
     let mut cluster = Cluster::start_secure(3, &[]);
     let leader = cluster.leader();
     let name = format!("n{}", leader + 1);
-    eventually("all members are known to run the newest rules", || {
+    eventually("all members support the latest machine version", || {
         (cluster.status()["machineVersion"] == fairlead_server::machine::MACHINE_VERSION).then_some(())
     });
     let said = cluster.ok(&["member", "drain", &name], "");
@@ -151,22 +153,22 @@ fn a_drained_member_does_not_lead_until_it_is_put_back_also_after_its_restart() 
     assert!(self::said(&refused).contains("was told not to lead"), "{}", self::said(&refused));
     assert_ne!(cluster.leader(), leader);
     assert!(cluster.ok(&["member", "list"], "").contains("drained"));
-    // Its restart changes nothing, nor does a time without a leader.
+    // The drain survives the member's restart and an election.
     cluster.servers[leader].as_mut().unwrap().kill_9();
     cluster.start_server(leader);
-    eventually("it is back", || {
+    eventually("the drained member is reachable again", || {
         let status = cluster.status();
         let back = |member: &serde_json::Value| member["name"] == *name && member["error"] == "";
         status["members"].as_array()?.iter().any(back).then_some(())
     });
     cluster.servers[next].as_mut().unwrap().kill_9();
     let third = 3 - leader - next;
-    eventually("the third one leads", || (cluster.leader() == third).then_some(()));
+    eventually("the third member is the leader", || (cluster.leader() == third).then_some(()));
     cluster.start_server(next);
     assert!(cluster.ok(&["member", "list"], "").contains("drained"));
     cluster.ok(&["member", "drain", &name, "--undo"], "");
     cluster.ok(&["operator", "transfer-leader", &name], "");
-    eventually("it leads again", || (cluster.leader() == leader).then_some(()));
+    eventually("the undrained member is the leader again", || (cluster.leader() == leader).then_some(()));
     let logs =
         (0..3).map(|index| std::fs::read_to_string(cluster.data_dir(index).join("audit.log")).unwrap_or_default());
     let drains: Vec<_> = logs.flat_map(|log| log.lines().map(str::to_owned).collect::<Vec<_>>()).collect();
@@ -175,20 +177,20 @@ fn a_drained_member_does_not_lead_until_it_is_put_back_also_after_its_restart() 
 }
 
 #[test]
-fn a_leader_that_was_left_alone_does_not_say_that_it_leads() {
+fn isolated_leader_stops_reporting_leadership() {
     let mut cluster = Cluster::start_secure(3, &[]);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     let leader = cluster.leader();
     for index in (0..3).filter(|index| *index != leader) {
         cluster.servers[index].as_mut().unwrap().kill_9();
     }
-    // What it knows it still tells who is content with that.
+    // Stale reads still succeed.
     let known = cluster.run(&["get", "svc", "web", "--stale", "-o", "name"], "");
     assert_eq!(text(&known.stdout), "service/web\n", "{}", said(&known));
     let refused = cluster.run(&["get", "svc", "web", "--request-timeout", "5s"], "");
     assert!(!refused.status.success() && said(&refused).contains("no quorum"), "{}", said(&refused));
     let port = cluster.grpc(leader).rsplit(':').next().unwrap().parse().unwrap();
-    eventually("its doubt", || {
+    eventually("no member is reported as the leader", || {
         let status = text(&at(&cluster, port, &["status", "-o", "json"]).stdout);
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;
         status["members"].as_array()?.iter().all(|member| member["leader"] == false).then_some(())
@@ -196,7 +198,7 @@ fn a_leader_that_was_left_alone_does_not_say_that_it_leads() {
 }
 
 #[test]
-fn the_last_survivor_is_made_a_cluster_and_the_lost_ones_stay_out() {
+fn recover_makes_survivor_a_cluster_and_excludes_lost_members() {
     let mut cluster = Cluster::start_secure(3, &[]);
     cluster.ok(&["apply", "-f", "-"], &service("kept"));
     for server in cluster.servers.iter_mut().flatten() {
@@ -210,7 +212,7 @@ fn the_last_survivor_is_made_a_cluster_and_the_lost_ones_stay_out() {
     let looked = recover(&[]);
     assert!(looked.status.success() && said(&looked).contains("nothing was changed"), "{}", said(&looked));
     assert!(said(&looked).contains("n2, n3") || said(&looked).contains("n3, n2"), "{}", said(&looked));
-    // A lost one that answers is not lost.
+    // Recovery is rejected while a supposedly lost member is reachable.
     let alive = std::net::TcpListener::bind(("127.0.0.1", cluster.peer_port(1))).unwrap();
     let refused = recover(&["--yes"]);
     assert!(!refused.status.success() && said(&refused).contains("n2 answers at"), "{}", said(&refused));
@@ -220,11 +222,12 @@ fn the_last_survivor_is_made_a_cluster_and_the_lost_ones_stay_out() {
     cluster.start_server(0);
     let in_use = || recover(&["--yes"]);
     let alone = |args: &[&str]| at(&cluster, cluster.grpc(0).rsplit(':').next().unwrap().parse().unwrap(), args);
-    eventually("it answers alone", || alone(&["get", "svc", "kept"]).status.success().then_some(()));
+    eventually("the survivor serves reads", || alone(&["get", "svc", "kept"]).status.success().then_some(()));
     assert!(said(&in_use()).contains("in use"), "{}", said(&in_use()));
     let written = alone(&["create", "namespace", "after"]);
     assert!(written.status.success(), "{}", said(&written));
-    // Old ones that come back would be a majority of the old cluster: they hear that they were removed, and stop.
+    // Together, the two old members are a majority of the old cluster. When they return, they learn that they were
+    // removed and exit.
     let mut back = [1, 2].map(|index| {
         let log = cluster.dir.path().join(format!("back{index}.log"));
         Process::start(&mut cluster.server_command(index), log)
@@ -236,11 +239,11 @@ fn the_last_survivor_is_made_a_cluster_and_the_lost_ones_stay_out() {
     }
     let still = alone(&["create", "namespace", "still"]);
     assert!(still.status.success(), "{}", said(&still));
-    // The lost names are free again, once removed.
+    // The names of lost members can be reused once they are removed.
     let list = said(&alone(&["member", "list"]));
     assert!(list.contains("n1") && list.contains("lost in a recovery"), "{list}");
     let refused = said(&alone(&["member", "promote", "n2"]));
-    // One that had not told its name yet is not known by it.
+    // A member that had not yet published its name is not known by that name.
     let expected = ["`fairlead member remove n2` frees its name", "no member called"];
     assert!(expected.iter().any(|said| refused.contains(said)), "{refused}");
     for name in ["n2", "n3"] {
@@ -251,11 +254,11 @@ fn the_last_survivor_is_made_a_cluster_and_the_lost_ones_stay_out() {
     let mut n2 = newcomer(&cluster, 0, ("n2", "n2-new"));
     n2.command.env("FAIRLEAD_TOKEN", token.trim());
     let _n2 = n2.start();
-    eventually("it joins and votes", || alone(&["member", "promote", "n2"]).status.success().then_some(()));
+    eventually("the new n2 joins and is promoted", || alone(&["member", "promote", "n2"]).status.success().then_some(()));
 }
 
 #[test]
-fn a_node_that_was_told_of_one_server_turns_to_the_others() {
+fn agent_configured_with_one_server_fails_over_to_others() {
     let mut cluster = Cluster::start(3);
     let agent = |cluster: &Cluster, log: &str| {
         let mut command = std::process::Command::new(FAIRLEAD);
@@ -278,11 +281,11 @@ fn a_node_that_was_told_of_one_server_turns_to_the_others() {
             cluster.run(&["apply", "--wait=programmed", "--request-timeout", "40s", "-f", "-"], &service(name));
         assert!(output.status.success(), "{}\n{}", said(&output), cluster.logs());
     };
-    eventually("the node", || {
+    eventually("the node is live and has acknowledged a revision", || {
         let nodes = cluster.status()["nodes"].as_array()?.clone();
         nodes.iter().any(|node| node["live"] == true && node["acknowledged"] != 0).then_some(())
     });
-    // The only one that it was told of is gone, for good; also after its restart it knows the others.
+    // Kill the only configured server. The agent knows the other members, even after a restart.
     cluster.servers[0].as_mut().unwrap().kill_9();
     programmed(&cluster, "web-1");
     drop(first);

@@ -1,4 +1,5 @@
-//! Names of metrics are a promise: the tables, docs/metrics.md, the sources and what running processes show are the same.
+//! Metric names are a stable interface. These tests check that the metric tables, `docs/metrics.md`, the source code
+//! and the output of running processes agree.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, service};
 use fairlead_proto::metric::{Metric, MetricKind};
@@ -23,7 +24,7 @@ fn table(title: &str, metrics: &[Metric]) -> String {
 }
 
 #[test]
-fn the_list_for_people_is_the_one_of_the_code() {
+fn metrics_doc_matches_metric_tables() {
     let wanted = format!(
         "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n\n{}\n{}",
         table("Server (`--listen-metrics`, with a client certificate)", SERVER),
@@ -46,7 +47,7 @@ fn sources(folder: &Path, all: &mut Vec<String>) {
 }
 
 #[test]
-fn what_the_sources_measure_is_in_the_tables() {
+fn recorded_metrics_match_metric_tables() {
     let mut texts = Vec::new();
     for part in ["server/src", "agent/src", "cli/src"] {
         sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(part), &mut texts);
@@ -62,10 +63,10 @@ fn what_the_sources_measure_is_in_the_tables() {
     let named: BTreeSet<&str> = SERVER.iter().chain(AGENT).map(|metric| metric.name).collect();
     let unnamed: Vec<_> = measured.difference(&named).collect();
     assert!(unnamed.is_empty() && measured.len() > 20, "{unnamed:?}");
-    // Gauges of the server are set where they are named.
+    // Server gauges are set in the file that declares them, which is not scanned.
     let gauge = |name: &str| SERVER.iter().any(|metric| metric.name == name && metric.kind == MetricKind::Gauge);
     let idle: Vec<_> = named.difference(&measured).filter(|name| !gauge(name)).collect();
-    assert!(idle.is_empty(), "nothing moves {idle:?}");
+    assert!(idle.is_empty(), "declared but never recorded: {idle:?}");
 }
 
 fn scrape(address: &str) -> String {
@@ -74,7 +75,7 @@ fn scrape(address: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// What a process shows: name and kind. Each has its help.
+/// Returns the kind of every metric in a scrape, by name. Asserts that each has a HELP line.
 fn shown(text: &str) -> BTreeMap<String, String> {
     let lines = |what: &str| -> BTreeMap<String, String> {
         let rest = text.lines().filter_map(|line| line.strip_prefix(what)?.split_once(' '));
@@ -91,7 +92,7 @@ fn value(text: &str, series: &str) -> Option<f64> {
 }
 
 #[test]
-fn running_processes_show_what_is_promised_and_nothing_else() {
+fn processes_export_exactly_the_declared_metrics() {
     let cluster = Cluster::start(1);
     let port = free_port();
     let mut agent = Command::new(FAIRLEAD);
@@ -101,7 +102,7 @@ fn running_processes_show_what_is_promised_and_nothing_else() {
     let _agent = Process::start(agent.arg(&state), cluster.dir.path().join("agent.log"));
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     assert!(!cluster.run(&["get", "service", "absent"], "").status.success());
-    let server = eventually("a node that serves the service", || {
+    let server = eventually("a node has programmed the Service", || {
         let text = scrape(&cluster.metrics(0));
         let serves = value(&text, "fairlead_sync_kernel_seconds_count")? >= 1.0;
         (serves && value(&text, "fairlead_sync_nodes")? >= 1.0).then_some(text)
@@ -112,7 +113,7 @@ fn running_processes_show_what_is_promised_and_nothing_else() {
         let shown = shown(text);
         let strange: Vec<_> = shown.iter().filter(|(name, kind)| promised(name) != Some(kind)).collect();
         assert!(strange.is_empty(), "{strange:?}");
-        // Some come with what they count.
+        // These gauges appear only once there is something to measure.
         let rare = [
             "fairlead_watch_watchers",
             "fairlead_dns_snapshot_age_seconds",
@@ -125,11 +126,11 @@ fn running_processes_show_what_is_promised_and_nothing_else() {
     let counted = |name: &&Metric| name.kind == MetricKind::Counter && !name.labelled;
     for (text, table) in [(&server, SERVER), (&agent, AGENT)] {
         let absent: Vec<_> = table.iter().filter(counted).filter(|one| value(text, one.name).is_none()).collect();
-        assert!(absent.is_empty(), "not counted from zero: {absent:?}");
+        assert!(absent.is_empty(), "counters not initialized to zero: {absent:?}");
     }
     let listed = Command::new("curl").args(["-sf", &format!("http://{}/sd/prometheus", cluster.metrics(0))]).output();
     let listed: serde_json::Value = serde_json::from_slice(&listed.unwrap().stdout).unwrap();
-    let target = |at: usize| (listed[at]["labels"]["__scheme__"].as_str(), listed[at]["targets"][0].as_str());
+    let target = |index: usize| (listed[index]["labels"]["__scheme__"].as_str(), listed[index]["targets"][0].as_str());
     assert_eq!(target(0), (Some("http"), Some(&*cluster.metrics(0))));
     assert_eq!(target(1), (Some("http"), Some(&*format!("127.0.0.1:{port}"))));
     let at = |series: &str| value(&server, series).unwrap_or_else(|| panic!("{series} in\n{server}"));

@@ -1,4 +1,4 @@
-//! A server of canned objects that misbehaves on demand, and the real binary run against it.
+//! A mock gRPC server with canned objects and injectable failures, and helpers that run the real binary against it.
 
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::objects_server::{Objects, ObjectsServer};
@@ -11,68 +11,69 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Code, Request, Response, Status};
 
-/// How the next call is answered.
+/// How the mock responds to a call.
 #[derive(Clone, Debug)]
 pub enum Reaction {
-    /// As it should be.
+    /// Responds normally.
     Answer,
-    /// An error with its detail.
+    /// Returns an error with [`Problem`] details.
     Refuse(Code, Problem),
-    /// An error without detail, as a broken connection gives.
+    /// Returns an error without details, as a broken connection does.
     BreakOff,
-    /// Never.
+    /// Never responds.
     Hang,
 }
 
-/// What a mock has, and what was asked of it.
+/// A [`Mock`]'s canned data, queued reactions and recorded requests.
 #[derive(Default)]
 pub struct Shelf {
-    /// Its objects.
+    /// The stored objects.
     pub objects: BTreeMap<Key, Object>,
-    /// Reactions of the next writes; then it answers.
+    /// Reactions to the next writes. When the queue is empty, writes succeed.
     pub writes: VecDeque<Reaction>,
-    /// Reactions of the next reads; then it answers.
+    /// Reactions to the next reads. When the queue is empty, reads succeed.
     pub reads: VecDeque<Reaction>,
-    /// Request ids and options of the writes that came.
+    /// The options, including the request ID, of each write received.
     pub written: Vec<WriteOptions>,
-    /// Inputs of the writes that came.
+    /// The input of each create, apply and update received.
     pub inputs: Vec<Input>,
-    /// Deletes that came.
+    /// The delete requests received.
     pub deletes: Vec<DeleteRequest>,
-    /// min_revision of the reads that came.
+    /// The `min_revision` of each read received.
     pub floors: Vec<u64>,
-    /// Lists that came.
+    /// The list requests received.
     pub lists: Vec<ListRequest>,
-    /// from_revision of the watches that came.
+    /// The `from_revision` of each watch received.
     pub watches: Vec<u64>,
-    /// Events of the next watches, each a stream that ends after them; then streams stay open.
+    /// Events for the next watches. Each stream ends after its events. When the queue is empty, new streams stay open
+    /// and idle.
     pub streams: VecDeque<Vec<WatchResponse>>,
-    /// Effect of the next delete.
+    /// The effect reported for deletes. Defaults to [`WriteEffect::Deleted`].
     pub delete_effect: Option<WriteEffect>,
-    /// What the cluster says.
+    /// The response to `Status`.
     pub status: StatusResponse,
-    /// What waiting for a revision gives.
+    /// The response to `WaitProgrammed`.
     pub programmed: WaitProgrammedResponse,
-    /// What happened.
+    /// The events returned by `History`.
     pub history: Vec<HistoryEvent>,
-    /// What the nodes' kernels hold; `None`: the node asked for is not connected.
+    /// The response to `Dataplane` and `Reach`. If `None`, they fail as if the node were not connected.
     pub dataplane: Option<DataplaneResponse>,
-    /// What was asked of them.
+    /// The `Dataplane` and `Reach` requests received.
     pub dataplane_asked: Vec<DataplaneRequest>,
     revision: u64,
 }
 
-/// A running mock.
+/// A running mock server.
 #[derive(Clone)]
 pub struct Mock {
-    /// Its shelf.
+    /// The state shared between the server and the test.
     pub shelf: Arc<Mutex<Shelf>>,
-    /// host:port.
+    /// The listening address, as `host:port`.
     pub address: String,
 }
 
 impl Mock {
-    /// Starts one on a free port of loopback.
+    /// Starts a mock on a free loopback port.
     pub async fn start() -> Self {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -85,7 +86,7 @@ impl Mock {
         mock
     }
 
-    /// Puts objects on the shelf.
+    /// Adds the objects described by `manifests`.
     pub fn with(self, manifests: &[serde_json::Value]) -> Self {
         for manifest in manifests {
             let object = fairlead_proto::manifest::decode(manifest).unwrap().object;
@@ -94,7 +95,7 @@ impl Mock {
         self
     }
 
-    /// The next writes' reactions.
+    /// Queues reactions for the next writes.
     pub fn writes(&self, reactions: &[Reaction]) {
         self.shelf.lock().unwrap().writes.extend(reactions.iter().cloned());
     }
@@ -205,7 +206,7 @@ impl Objects for Mock {
     }
 
     async fn revisions(&self, _: Request<RevisionsRequest>) -> Result<Response<RevisionsResponse>, Status> {
-        Err(Status::unimplemented("the mock has no past"))
+        Err(Status::unimplemented("the mock does not keep revision history"))
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
@@ -283,7 +284,7 @@ fn not_found(key: &Key) -> Status {
     Status::with_details(Code::NotFound, "see the detail", problem.encode_to_vec().into())
 }
 
-/// What a run printed and how it ended.
+/// The exit code and output of one CLI invocation.
 #[derive(Debug)]
 pub struct Ran {
     /// Exit code.
@@ -294,7 +295,7 @@ pub struct Ran {
     pub err: String,
 }
 
-/// Runs the binary with these servers.
+/// Runs the binary with `--insecure` against `servers`.
 pub async fn fairlead(servers: &[&Mock], args: &[&str], stdin: &str) -> Ran {
     let list: Vec<&str> = servers.iter().map(|mock| mock.address.as_str()).collect();
     let mut all = vec!["--insecure".to_owned(), "--server".to_owned(), list.join(",")];
@@ -302,7 +303,7 @@ pub async fn fairlead(servers: &[&Mock], args: &[&str], stdin: &str) -> Ran {
     run(all, stdin.to_owned()).await
 }
 
-/// Runs the binary.
+/// Runs the binary with exactly `args`, ignoring any client settings in the environment.
 pub async fn run(args: Vec<String>, stdin: String) -> Ran {
     tokio::task::spawn_blocking(move || {
         use std::io::Write as _;

@@ -1,6 +1,9 @@
-//! Dashboards and alerts: they use every metric that there is and no other, each alert says what to do, and Prometheus
-//! takes it all: its own checks, its tests of the rules, and a running cluster that it finds and scrapes by itself.
-//! Needs Debian's prometheus, bind9-dnsutils and curl; without them it fails.
+//! Tests the dashboards and alerts in `deploy/observability`.
+//!
+//! They must use exactly the documented metrics, and each alert must have a runbook. Prometheus must accept the rules,
+//! pass their unit tests, and discover and scrape a running cluster.
+//!
+//! Requires Debian's prometheus, bind9-dnsutils and curl, and fails without them.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, text};
 use serde_json::Value;
@@ -27,19 +30,19 @@ fn dashboard(name: &str) -> Value {
 }
 
 fn list(value: &Value) -> &Vec<Value> {
-    value.as_array().unwrap_or_else(|| panic!("no list: {value}"))
+    value.as_array().unwrap_or_else(|| panic!("expected an array, got {value}"))
 }
 
 fn word(value: &Value) -> &str {
-    value.as_str().unwrap_or_else(|| panic!("no text: {value}"))
+    value.as_str().unwrap_or_else(|| panic!("expected a string, got {value}"))
 }
 
-/// Every alert.
+/// Returns every alerting rule.
 fn alerts() -> Vec<Value> {
     list(&yaml("rules.yaml")["groups"]).iter().flat_map(|group| list(&group["rules"]).clone()).collect()
 }
 
-/// Every expression of a dashboard, with its panel's title.
+/// Returns every expression in a dashboard, as (panel title, expression).
 fn panels(name: &str) -> Vec<(String, String)> {
     let dashboard = dashboard(name);
     let targets = |panel: &Value| -> Vec<(String, String)> {
@@ -50,15 +53,15 @@ fn panels(name: &str) -> Vec<(String, String)> {
     list(&dashboard["panels"]).iter().flat_map(targets).collect()
 }
 
-/// Names of ours in an expression.
+/// Returns the Fairlead metric names that occur in a PromQL expression.
 fn names(expression: &str) -> BTreeSet<String> {
     let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
     words.filter(|word| word.starts_with("fairlead_") || word.starts_with("kubeproxy_")).map(str::to_owned).collect()
 }
 
 #[test]
-fn every_metric_is_shown_or_watched_and_no_other() {
-    // As docs/metrics.md lists them; a histogram is three series.
+fn dashboards_and_alerts_use_exactly_the_documented_metrics() {
+    // Read the metrics from docs/metrics.md. Each histogram has three series.
     let listed = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md"));
     let mut series = BTreeMap::new();
     for row in listed.lines().filter(|line| line.starts_with("| `")) {
@@ -71,14 +74,14 @@ fn every_metric_is_shown_or_watched_and_no_other() {
     let of_panels = DASHBOARDS.into_iter().flat_map(panels).map(|(_, expression)| expression);
     let used: BTreeSet<String> = of_alerts.chain(of_panels).flat_map(|expression| names(&expression)).collect();
     let strange: Vec<_> = used.iter().filter(|name| !series.contains_key(*name)).collect();
-    assert!(strange.is_empty(), "nobody shows these: {strange:?}");
+    assert!(strange.is_empty(), "used but not documented in docs/metrics.md: {strange:?}");
     let shown: BTreeSet<&String> = used.iter().map(|name| &series[name]).collect();
     let unused: BTreeSet<&String> = series.values().filter(|metric| !shown.contains(metric)).collect();
-    assert!(unused.is_empty(), "in no dashboard and no alert: {unused:?}");
+    assert!(unused.is_empty(), "not used by any dashboard or alert: {unused:?}");
 }
 
 #[test]
-fn each_alert_says_how_bad_it_is_and_what_to_do() {
+fn every_alert_has_severity_runbook_and_test() {
     let readme = read(&kit().join("README.md"));
     let headings = readme.lines().filter_map(|line| line.strip_prefix("### "));
     let anchors: BTreeSet<String> = headings.map(str::to_lowercase).collect();
@@ -92,7 +95,7 @@ fn each_alert_says_how_bad_it_is_and_what_to_do() {
     let (mut named, mut used) = (BTreeSet::new(), BTreeSet::new());
     for alert in alerts() {
         let name = word(&alert["alert"]).to_owned();
-        assert!(named.insert(name.clone()), "{name} is there twice");
+        assert!(named.insert(name.clone()), "duplicate alert {name}");
         assert!(["critical", "warning", "info"].contains(&word(&alert["labels"]["severity"])), "{name}");
         assert!(word(&alert["annotations"]["summary"]).ends_with(['.', ')']), "{name}");
         let runbook = word(&alert["annotations"]["runbook"]);
@@ -100,13 +103,13 @@ fn each_alert_says_how_bad_it_is_and_what_to_do() {
             runbook.strip_prefix("deploy/observability/README.md#").unwrap_or_else(|| panic!("{name}: {runbook}"));
         assert!(anchors.contains(anchor), "{name}: README.md has no section {anchor}");
         used.insert(anchor.to_owned());
-        assert!(tested.contains(&name), "{name}: no test in which it fires, and is silent");
+        assert!(tested.contains(&name), "{name}: no rule test covers both the firing and the inactive case");
     }
-    assert_eq!(anchors, used, "sections, and those that an alert names");
+    assert_eq!(anchors, used, "README.md sections must match the alerts' runbook anchors");
 }
 
 #[test]
-fn dashboards_are_in_order() {
+fn dashboards_are_well_formed() {
     let mut uids = BTreeSet::new();
     for name in DASHBOARDS {
         let dashboard = dashboard(name);
@@ -118,7 +121,7 @@ fn dashboards_are_in_order() {
             assert!(at("x") + at("w") <= 24, "{name}: {panel}");
             for x in at("x")..at("x") + at("w") {
                 let free = (at("y")..at("y") + at("h")).all(|y| cells.insert((x, y)));
-                assert!(free, "{name}: two panels at one place: {panel}");
+                assert!(free, "{name}: panel overlaps another: {panel}");
             }
             assert!(panel["type"] == "row" || !list(&panel["targets"]).is_empty(), "{name}: {panel}");
         }
@@ -141,14 +144,14 @@ fn promtool(args: &[&str]) -> Output {
 }
 
 #[test]
-fn prometheus_takes_the_rules_and_they_fire_when_they_should() {
+fn alert_rules_pass_promtool_checks_and_tests() {
     for args in [["check", "rules", "rules.yaml"], ["test", "rules", "rules_test.yaml"]] {
         let output = promtool(&args);
         assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
     }
 }
 
-/// A Prometheus that scrapes a secure cluster as README.md says.
+/// A Prometheus process that scrapes a TLS cluster, set up as described in `deploy/observability/README.md`.
 struct Prometheus {
     _process: Process,
     address: String,
@@ -158,7 +161,7 @@ impl Prometheus {
     fn start(cluster: &Cluster) -> Self {
         let dir = cluster.dir.path().join("prometheus");
         std::fs::create_dir(&dir).unwrap();
-        // The very lines that README.md shows make its certificate.
+        // Create its certificate with the exact commands shown in README.md.
         let readme = read(&kit().join("README.md"));
         let lines = readme.split("```sh\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap();
         let admin = cluster.admin.as_ref().unwrap();
@@ -183,7 +186,7 @@ impl Prometheus {
         Self { _process: Process::start(&mut command, dir.join("log")), address }
     }
 
-    /// Asks its API; `None`: it doesn't answer yet.
+    /// Queries the Prometheus HTTP API. Returns `None` if it is not responding yet.
     fn ask(&self, path: &str, query: &str) -> Option<Value> {
         let mut command = Command::new("curl");
         command.args(["-sG", "-m", "20", &format!("http://{}/api/v1/{path}", self.address)]);
@@ -191,7 +194,7 @@ impl Prometheus {
         serde_json::from_slice(&command.output().unwrap().stdout).ok()
     }
 
-    /// Health of each target by role and name.
+    /// Returns each target's health, keyed by `role name`.
     fn health(&self) -> BTreeMap<String, String> {
         let answer = self.ask("targets", "").unwrap_or_default();
         let active = answer["data"]["activeTargets"].as_array().cloned().unwrap_or_default();
@@ -199,19 +202,19 @@ impl Prometheus {
             let labels = &target["labels"];
             (format!("{} {}", word(&labels["role"]), word(&labels["node"])), word(&target["health"]).to_owned())
         };
-        assert_eq!(active.iter().map(one).collect::<BTreeMap<_, _>>().len(), active.len(), "one of each: {active:#?}");
+        assert_eq!(active.iter().map(one).collect::<BTreeMap<_, _>>().len(), active.len(), "duplicate targets: {active:#?}");
         active.iter().map(one).collect()
     }
 }
 
-/// As Grafana fills in a dashboard's variables, if everything is chosen.
+/// Substitutes dashboard variables as Grafana does when "All" is selected.
 fn filled(expression: &str) -> String {
     let all = [("$job", "fairlead"), ("$server", ".*"), ("$node", ".*"), ("$__rate_interval", "1m")];
     all.iter().fold(expression.to_owned(), |text, (variable, value)| text.replace(variable, value))
 }
 
 #[test]
-fn prometheus_finds_and_scrapes_a_cluster_and_every_expression_has_an_answer() {
+fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
     let mut cluster = Cluster::start_secure(3, &[]);
     let token = cluster.ok(&["token", "create"], "");
     let servers: Vec<_> = (0..3).map(|index| cluster.grpc(index)).collect();
@@ -226,25 +229,25 @@ fn prometheus_finds_and_scrapes_a_cluster_and_every_expression_has_an_answer() {
         let health = |name: &&str| ((*name).to_owned(), if *name == down { "down" } else { "up" }.to_owned());
         all.iter().map(health).collect()
     };
-    eventually("everything is found and scraped", || (prometheus.health() == healths("")).then_some(()));
+    eventually("all targets are discovered and scraped", || (prometheus.health() == healths("")).then_some(()));
     cluster.ok(&["apply", "-f", "-", "--wait=programmed"], &crate::common::service("web"));
 
     let sum = |query: &str| -> Option<f64> {
         let answer = prometheus.ask("query", query)?;
         word(&answer["data"]["result"].as_array()?.first()?["value"][1]).parse().ok()
     };
-    eventually("one leads", || (sum("sum(fairlead_raft_is_leader)") == Some(1.0)).then_some(()));
+    eventually("exactly one server is the leader", || (sum("sum(fairlead_raft_is_leader)") == Some(1.0)).then_some(()));
     let ends = r#"count(fairlead_certificate_expiry_timestamp_seconds > time() + 86400)"#;
-    // Of each server two certificates and two authorities; the node's own.
-    eventually("ends of all certificates", || (sum(ends) == Some(13.0)).then_some(()));
-    // Rates need two samples, and DNS a question between them.
+    // Two certificates and two CAs for each of the three servers, plus the node's certificate.
+    eventually("all certificate expiry times are exported", || (sum(ends) == Some(13.0)).then_some(()));
+    // A rate needs two samples, and the DNS rates need a query between them.
     for index in 0..3 {
         let port = cluster.dns_port(index).to_string();
         let asked = Command::new("dig").args(["+short", "-p", &port, "@127.0.0.1", "cluster.local", "SOA"]).output();
         assert!(asked.unwrap().status.success());
     }
     let two = r#"min(count_over_time(fairlead_dns_reply_seconds_count{role="server"}[1m])) > 2"#;
-    eventually("some scrapes", || sum(two));
+    eventually("enough samples are scraped", || sum(two));
     let mut silent = Vec::new();
     for (name, (title, expression)) in
         DASHBOARDS.iter().flat_map(|name| panels(name).into_iter().map(move |it| (name, it)))
@@ -258,11 +261,11 @@ fn prometheus_finds_and_scrapes_a_cluster_and_every_expression_has_an_answer() {
             silent.push(title);
         }
     }
-    // These speak of what has not happened here.
+    // These panels show conditions that do not occur in this test.
     let rare = ["Alarms in force", "Agents behind", "A look through conntrack", "Calls that failed", "Watches open"];
     let odd: Vec<_> =
         silent.iter().filter(|title| !rare.contains(&title.as_str()) && !title.starts_with("Kubernetes'")).collect();
-    assert!(odd.is_empty(), "panels without anything: {odd:?}");
+    assert!(odd.is_empty(), "panels without data: {odd:?}");
     let rules = eventually("all rules were evaluated", || {
         let answer = prometheus.ask("rules", "")?;
         let rules: Vec<Value> =
@@ -272,9 +275,9 @@ fn prometheus_finds_and_scrapes_a_cluster_and_every_expression_has_an_answer() {
     let ill: Vec<_> = rules.iter().filter(|rule| rule["health"] != "ok" || rule["state"] == "firing").collect();
     assert!(ill.is_empty() && rules.len() == alerts().len(), "{ill:#?}");
 
-    // What is down stays in the list, and is seen to be down.
+    // A dead server stays in the target list and is reported as down.
     cluster.servers[2].as_mut().unwrap().kill_9();
-    eventually("the dead one is seen", || (prometheus.health() == healths("server n3")).then_some(()));
+    eventually("the dead server is reported as down", || (prometheus.health() == healths("server n3")).then_some(()));
 }
 
 fn list_or_scalar_is_empty(result: &Value) -> bool {
@@ -282,7 +285,7 @@ fn list_or_scalar_is_empty(result: &Value) -> bool {
 }
 
 #[test]
-fn the_list_of_targets_is_for_those_with_a_certificate() {
+fn target_discovery_requires_client_certificate() {
     let cluster = Cluster::start_secure(1, &[]);
     let ask = |flags: &[&str]| {
         let url = format!("https://{}/sd/prometheus", cluster.metrics(0));

@@ -1,4 +1,5 @@
-//! Who asks too much, doesn't listen or says nothing takes nothing from others. Plain sockets against one server.
+//! Tests that clients which flood a server, never read responses or stay idle do not affect other clients. Most tests
+//! use raw sockets against a single server.
 
 use crate::common::{Cluster, eventually, service, text};
 use bytes::Bytes;
@@ -15,9 +16,9 @@ use tonic::body::Body;
 use tonic::client::GrpcService as _;
 use tonic::transport::Endpoint;
 
-/// What an HTTP/2 client begins with (RFC 9113, 3.4), with empty settings.
+/// The HTTP/2 client connection preface (RFC 9113, section 3.4), with empty settings.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-/// Longer than anything here takes.
+/// A timeout longer than anything in these tests should take.
 const LONG: Duration = Duration::from_secs(60);
 
 fn connect(address: &str) -> TcpStream {
@@ -26,7 +27,7 @@ fn connect(address: &str) -> TcpStream {
     stream
 }
 
-/// Asks over HTTP/1.1 and reads the code of the answer, not the answer.
+/// Sends an HTTP/1.1 GET and returns the stream and the status code. Leaves the rest of the response unread.
 fn ask(address: &str, path: &str) -> (TcpStream, String) {
     let mut stream = connect(address);
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
@@ -36,9 +37,9 @@ fn ask(address: &str, path: &str) -> (TcpStream, String) {
 }
 
 #[test]
-fn connections_that_say_nothing_keep_nobody_out() {
+fn idle_connections_do_not_block_new_clients() {
     let cluster = Cluster::start(1);
-    // More than the port takes.
+    // More than the port's connection limit.
     let silent: Vec<TcpStream> = (0..400)
         .map(|_| {
             let mut stream = connect(&cluster.metrics(0));
@@ -49,7 +50,7 @@ fn connections_that_say_nothing_keep_nobody_out() {
     for _ in 0..20 {
         assert_eq!(ask(&cluster.metrics(0), "/livez").1, "200");
     }
-    // They made room, and didn't just end: a silent one does after 20 s.
+    // Check that they were evicted, and did not merely reach the 20 s idle timeout.
     let (mut scrape, _) = ask(&cluster.metrics(0), "/metrics");
     scrape.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
     let mut metrics = Vec::new();
@@ -62,9 +63,9 @@ fn connections_that_say_nothing_keep_nobody_out() {
 }
 
 #[test]
-fn connections_without_a_handshake_keep_nobody_out() {
+fn stalled_tls_handshakes_do_not_block_new_clients() {
     let cluster = Cluster::start_secure(1, &[]);
-    // More than are under way at once, and a new one for each that is hung up on.
+    // Hold more connections than the limit on concurrent handshakes, and keep replacing them.
     let (floods, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         for address in [cluster.grpc(0), cluster.metrics(0)] {
@@ -72,7 +73,7 @@ fn connections_without_a_handshake_keep_nobody_out() {
             scope.spawn(move || {
                 let mut silent: VecDeque<TcpStream> = (0..600).map(|_| connect(&address)).collect();
                 floods.fetch_add(1, Ordering::Relaxed);
-                // A minute at most, should the test fail meanwhile.
+                // Stop after about a minute, in case the test panics before it sets `stop`.
                 for _ in 0..30_000 {
                     if stop.load(Ordering::Relaxed) {
                         return;
@@ -83,7 +84,7 @@ fn connections_without_a_handshake_keep_nobody_out() {
                 }
             });
         }
-        eventually("two floods", || (floods.load(Ordering::Relaxed) == 2).then_some(()));
+        eventually("both floods have started", || (floods.load(Ordering::Relaxed) == 2).then_some(()));
         let asked: Vec<_> =
             (0..10).map(|_| cluster.run(&["--request-timeout", "4s", "get", "ns"], "").status.success()).collect();
         stop.store(true, Ordering::Relaxed);
@@ -92,7 +93,7 @@ fn connections_without_a_handshake_keep_nobody_out() {
 }
 
 #[test]
-fn answers_that_nobody_reads_are_bounded() {
+fn unread_http_responses_are_bounded() {
     let cluster = Cluster::start(1);
     let note = "x".repeat(200_000);
     for part in 0..10 {
@@ -104,22 +105,22 @@ fn answers_that_nobody_reads_are_bounded() {
             .collect();
         cluster.ok(&["apply", "-f", "-"], &services.join("---\n"));
     }
-    // 20 MB each, of which the kernel takes some.
+    // Each response is 20 MB, more than the kernel's socket buffers hold.
     let unread: Vec<(TcpStream, String)> =
         (0..60).map(|_| ask(&cluster.https(0), "/api/v1/namespaces/default/services")).collect();
     let answered = unread.iter().filter(|(_, code)| code == "200").count();
     let refused = unread.iter().filter(|(_, code)| code == "429").count();
     assert!(answered > 0 && refused > 30 && answered + refused == unread.len(), "{answered} {refused}");
-    // What is small is answered all the same, and everything as soon as they are gone.
+    // Small requests still succeed, and large ones do too once those clients disconnect.
     assert_eq!(ask(&cluster.https(0), "/api/v1/namespaces/default").1, "200");
     drop(unread);
-    eventually("room again", || {
+    eventually("large lists are accepted again", || {
         (ask(&cluster.https(0), "/api/v1/namespaces/default/services").1 == "200").then_some(())
     });
 }
 
 #[tokio::test]
-async fn answers_over_grpc_that_nobody_reads_are_bounded() {
+async fn unread_grpc_responses_are_bounded() {
     let cluster = Cluster::start(1);
     let changed: Vec<String> = (0..60)
         .map(|index| {
@@ -130,7 +131,7 @@ async fn answers_over_grpc_that_nobody_reads_are_bounded() {
     for some in changed.chunks(10) {
         cluster.ok(&["apply", "-f", "-"], &some.join("---\n"));
     }
-    // 12 MB each, of which a connection takes some.
+    // Each response is 12 MB, more than a connection buffers.
     let key = ObjectKey { kind: Kind::Service.into(), namespace: "default".into(), name: "web".into() };
     let message = RevisionsRequest { key: Some(key), limit: 0 }.encode_to_vec();
     let length = u32::try_from(message.len()).unwrap().to_be_bytes();
@@ -157,13 +158,13 @@ async fn answers_over_grpc_that_nobody_reads_are_bounded() {
     drop(unread);
     let again = std::time::Instant::now();
     while ask().await.1 {
-        assert!(again.elapsed() < LONG, "there is no room again");
+        assert!(again.elapsed() < LONG, "requests are still rejected after the clients disconnected");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[test]
-fn who_resets_streams_as_fast_as_it_opens_them_is_cut_off() {
+fn rapid_stream_resets_close_the_connection() {
     let cluster = Cluster::start(1);
     let mut flood = connect(&cluster.grpc(0));
     flood.write_all(PREFACE).unwrap();
@@ -174,7 +175,7 @@ fn who_resets_streams_as_fast_as_it_opens_them_is_cut_off() {
         frames.extend([&[0, 0, 3, 1, 4][..], &number, &[0x83, 0x86, 0x84]].concat());
         frames.extend([&[0, 0, 4, 3, 0][..], &number, &8_u32.to_be_bytes()].concat());
     }
-    // It may be cut off before it has said all.
+    // The server may close the connection before all frames are written.
     let _ = flood.write_all(&frames);
     let mut said = Vec::new();
     let ended = flood.read_to_end(&mut said);
@@ -183,11 +184,11 @@ fn who_resets_streams_as_fast_as_it_opens_them_is_cut_off() {
 }
 
 #[test]
-fn servers_that_hang_hold_up_no_read_that_another_can_answer() {
+fn stale_read_skips_hung_servers() {
     let cluster = Cluster::start(3);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     let last = cluster.grpc(2);
-    eventually("the third one has it", || {
+    eventually("the third server has the Service", || {
         let mut command = cluster.fairlead();
         command.args(["--insecure", "--server", &last, "get", "svc", "web", "--stale"]);
         crate::common::run(&mut command, "").status.success().then_some(())
@@ -195,7 +196,7 @@ fn servers_that_hang_hold_up_no_read_that_another_can_answer() {
     for index in [0, 1] {
         cluster.servers[index].as_ref().unwrap().signal(Signal::SIGSTOP);
     }
-    // One attempt alone may take as long.
+    // A single attempt may take this long, so the client must try the next server before the first attempt times out.
     let found = cluster.run(&["--request-timeout", "9s", "get", "svc", "web", "--stale", "-o", "name"], "");
     assert_eq!(text(&found.stdout), "service/web\n", "{}", text(&found.stderr));
 }

@@ -1,6 +1,7 @@
-//! Kubernetes' Python client, from PyPI as it is, against a server with certificates and an agent: `python/session.py`.
+//! Runs `python/session.py`, which uses the unmodified Kubernetes Python client from PyPI, against a server with TLS
+//! and an agent.
 //!
-//! Needs `deploy/build/python-client.sh` to have fetched it, or the network to do so.
+//! `deploy/build/python-client.sh` fetches the client, which needs network access the first time.
 
 use crate::common::{Cluster, text};
 use crate::conformance::Found;
@@ -8,15 +9,15 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The Python that has the client; made, if need be.
+/// Returns the path of a Python interpreter that has the client, installing it if necessary.
 fn python() -> PathBuf {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/build/python-client.sh");
     let output = Command::new(script).output().unwrap();
-    assert!(output.status.success(), "the client can't be fetched: {}", text(&output.stderr));
+    assert!(output.status.success(), "failed to fetch the Python client: {}", text(&output.stderr));
     PathBuf::from(text(&output.stdout).trim())
 }
 
-/// The session, which ends with the test.
+/// The Python process, which is killed on drop.
 struct Session(Child);
 
 impl Drop for Session {
@@ -27,7 +28,7 @@ impl Drop for Session {
 }
 
 #[test]
-fn the_python_client_finds_what_it_finds_with_kubernetes() {
+fn python_client_behaves_as_with_kubernetes() {
     let python = python();
     let mut cluster = Cluster::start_secure(1, &[]);
     let (admin, bob) = cluster.kubeconfigs("team");

@@ -1,5 +1,5 @@
-//! A new user's first commands, with default flags. Each test has a network namespace and a home directory of its own, and
-//! needs root.
+//! Tests a new user's first commands, with default flags. Each test has its own network namespace and home directory,
+//! and requires root.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, install_for_other_users, run, text, write};
 use fairlead_testkit::net::sh;
@@ -17,7 +17,7 @@ struct Shell {
 impl Shell {
     /// Moves the test's thread, and so every process that it starts, into a new network namespace.
     fn new() -> Self {
-        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace needs root");
+        nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
         sh("ip link set lo up");
         Self { home: tempfile::tempdir().unwrap() }
     }
@@ -75,7 +75,7 @@ fn document(name: &str) -> String {
 }
 
 #[test]
-fn the_readme_walk_through_reaches_the_readers_process_by_address_and_by_name() {
+fn readme_walkthrough_reaches_process_by_address_and_name() {
     let readme = document("README.md");
     let section = readme.split_once("## Your first Service\n").unwrap().1.split("\n## ").next().unwrap();
     let blocks: Vec<&str> = section.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
@@ -96,11 +96,11 @@ fn the_readme_walk_through_reaches_the_readers_process_by_address_and_by_name() 
     assert_eq!(run(&mut shell.command("fairlead dev exec sh -c 'exit 7'"), "").status.code(), Some(7));
     assert!(shell.error("fairlead --config other.yaml dev exec true").contains("neither --config"));
     assert!(shell.error("fairlead dev exec no-such-program").contains("cannot run no-such-program"));
-    assert_eq!(std::fs::read("/etc/resolv.conf").unwrap(), resolver, "the host's resolver is not changed");
+    assert_eq!(std::fs::read("/etc/resolv.conf").unwrap(), resolver, "the host's resolver must not change");
 }
 
 #[test]
-fn commands_use_a_running_dev_only_when_nothing_else_is_configured() {
+fn commands_use_running_dev_only_when_unconfigured() {
     let shell = Shell::new();
     assert!(shell.error("fairlead dev exec true").contains("is not running"));
     let mut dev = shell.start_dev("fairlead dev --mode dry-run --data-dir other --listen-grpc 127.0.0.1:7500");
@@ -114,16 +114,16 @@ fn commands_use_a_running_dev_only_when_nothing_else_is_configured() {
         "fairlead --config empty.yaml get svc",
         "FAIRLEAD_CONFIG=empty.yaml fairlead get svc",
     ] {
-        assert!(shell.error(configured).contains("--insecure"), "{configured} must not speak plaintext");
+        assert!(shell.error(configured).contains("--insecure"), "{configured} must not use plaintext");
     }
     assert!(shell.error("fairlead --context prod get svc").contains("does not exist"));
 
     dev.0.kill_9();
-    assert!(shell.error("fairlead get svc").contains("--insecure"), "an instance that was killed is forgotten");
+    assert!(shell.error("fairlead get svc").contains("--insecure"), "a killed instance must not be used");
 }
 
 #[test]
-fn dev_starts_again_on_its_data_in_any_mode() {
+fn dev_restarts_on_existing_data_in_any_mode() {
     let shell = Shell::new();
     for line in ["fairlead dev --mode dry-run", "fairlead dev --mode dry-run", "fairlead dev"] {
         let _dev = shell.start_dev(line);
@@ -132,7 +132,7 @@ fn dev_starts_again_on_its_data_in_any_mode() {
 }
 
 #[test]
-fn a_user_finds_the_dev_of_root_and_of_no_other_user() {
+fn user_discovers_only_own_or_root_dev_instance() {
     let shell = Shell::new();
     install_for_other_users(shell.home.path());
     shell.ok("chmod a+rwx .");
@@ -149,12 +149,12 @@ fn a_user_finds_the_dev_of_root_and_of_no_other_user() {
     assert!(!lists_echo(60_002) && !lists_echo(0));
     drop(users);
 
-    let _roots = shell.start_dev("fairlead dev --mode dry-run");
+    let _root_dev = shell.start_dev("fairlead dev --mode dry-run");
     assert!(lists_echo(60_002));
 }
 
 #[test]
-fn servers_and_agents_start_in_a_shell_that_exports_a_client_configuration() {
+fn daemons_start_with_client_config_in_environment() {
     let shell = Shell::new();
     let mut cluster = Cluster::prepare_secure(1, &[]);
     let admin = cluster.admin.clone().unwrap().display().to_string();
@@ -191,7 +191,7 @@ fn servers_and_agents_start_in_a_shell_that_exports_a_client_configuration() {
 }
 
 #[test]
-fn the_configuration_page_lists_every_flag_of_the_daemons() {
+fn configuration_page_lists_every_daemon_flag() {
     let page = document("docs/configuration.md");
     for daemon in ["server", "agent", "dev"] {
         let help = text(&run(Command::new(FAIRLEAD).args([daemon, "-h"]), "").stdout);

@@ -1,4 +1,5 @@
-//! TLS, tokens and roles from outside: real servers and agents with certificates, and every RPC tried by everybody.
+//! End-to-end tests of TLS, tokens and roles, with real servers and agents. Includes an access check of every RPC with
+//! every kind of identity.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE};
@@ -45,7 +46,7 @@ fn token(cluster: &Cluster, flags: &[&str]) -> String {
 }
 
 #[test]
-fn an_expired_certificate_is_said_at_once_and_leaves_no_write_in_doubt() {
+fn expired_certificate_fails_fast_with_known_outcome() {
     let cluster = Cluster::start_secure(1, &[]);
     let config = cluster.dir.path().join("late.yaml");
     std::fs::write(&config, cluster.ok(&["user", "create", "late", "--ttl", "1s"], "")).unwrap();
@@ -58,10 +59,10 @@ fn an_expired_certificate_is_said_at_once_and_leaves_no_write_in_doubt() {
 }
 
 #[test]
-fn founders_with_authorities_at_hand_are_a_secure_cluster() {
+fn initial_members_with_shared_cas_form_secure_cluster() {
     let mut cluster = Cluster::start_secure(3, &[]);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
-    // Whoever speaks plaintext, has no certificate, or another cluster's, gets nowhere.
+    // Clients that use plaintext, have no certificate, or have another cluster's certificate are rejected.
     let plain = run(Command::new(FAIRLEAD).args(["--insecure", "--server", &cluster.grpc(0), "get", "svc"]), "");
     assert_eq!(plain.status.code(), Some(1), "{}", said(&plain));
     let nobody = run(Command::new(FAIRLEAD).args(["--server", &cluster.grpc(0), "get", "svc"]), "");
@@ -74,7 +75,7 @@ fn founders_with_authorities_at_hand_are_a_secure_cluster() {
     assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
     assert!(said(&refused).contains("UnknownIssuer"), "{}", said(&refused));
     assert!(stranger(cluster.admin.as_ref().unwrap()).status.success());
-    // Metrics are for those who show a certificate.
+    // Metrics require a client certificate.
     let scrape = |flags: &[&str]| {
         let url = format!("https://{}/metrics", cluster.metrics(0));
         run(Command::new("curl").args(["-sk", "-m", "20", &url]).args(flags), "")
@@ -82,10 +83,10 @@ fn founders_with_authorities_at_hand_are_a_secure_cluster() {
     assert!(text(&scrape(&[]).stdout).contains("a certificate of the cluster is needed"));
     let own = cluster.data_dir(0).join("pki/server.pem").display().to_string();
     assert!(text(&scrape(&["--cert", &own, "--key", &own]).stdout).contains("# TYPE fairlead_"));
-    // The authorities are the cluster's now, and nobody else may read what a member keeps.
+    // The CA files are deleted once the CAs are in the replicated state, and only the owner can read a member's data.
     for index in 0..3 {
         let dir = cluster.data_dir(index);
-        eventually("the authorities' files are gone", || {
+        eventually("the CA files are deleted", || {
             (!dir.join("pki/ca/client.pem").exists() && !dir.join("pki/ca/peer.pem").exists()).then_some(())
         });
         let mode =
@@ -95,16 +96,16 @@ fn founders_with_authorities_at_hand_are_a_secure_cluster() {
             (0o700, 0o600, 0o600)
         );
     }
-    // A leader dies, comes back with its certificates, and is one of them again.
+    // A killed leader restarts with its stored certificates and rejoins.
     let leader = cluster.leader();
     cluster.servers[leader].as_mut().unwrap().kill_9();
     cluster.ok(&["apply", "-f", "-"], &service("next"));
     cluster.start_server(leader);
-    eventually("all members answer", || {
+    eventually("all members are reachable", || {
         let status = cluster.status();
         status["members"].as_array()?.iter().all(|member| member["error"] == "").then_some(())
     });
-    // Its log says who did what.
+    // The audit log records the caller and the outcome.
     let log = (0..3).map(|index| std::fs::read_to_string(cluster.data_dir(index).join("audit.log")).unwrap());
     let lines: String = log.collect();
     let applied = lines.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
@@ -115,7 +116,7 @@ fn founders_with_authorities_at_hand_are_a_secure_cluster() {
 }
 
 #[test]
-fn several_founders_without_authorities_say_what_to_do() {
+fn multi_member_bootstrap_without_cas_explains_the_fix() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(FAIRLEAD);
     command.args(["server", "--name", "n1", "--initial-cluster", "n1=127.0.0.1:1,n2=127.0.0.1:2"]);
@@ -132,48 +133,48 @@ fn several_founders_without_authorities_say_what_to_do() {
 }
 
 #[test]
-fn a_token_lets_nodes_join_once_and_only_where_it_is_from() {
+fn join_tokens_enforce_use_count_role_cluster_and_expiry() {
     let cluster = Cluster::start_secure(1, &[]);
     let once = token(&cluster, &["--single-use", "--description", "first"]);
     let mut first = agent(&cluster, "a1", Some(&once));
-    eventually("the node", || is_live(&cluster, "a1").then_some(()));
+    eventually("the node is live", || is_live(&cluster, "a1").then_some(()));
     let waits_for = |process: &Process, words: &str| {
         eventually(words, || process.output().contains(words).then_some(()));
     };
     waits_for(&agent(&cluster, "a2", Some(&once)), "not valid for this");
     waits_for(&agent(&cluster, "a3", None), "give it a token");
-    // A live node's name is not given to another host, a server's token not taken from a node.
+    // Another host cannot take a live node's name, and a node cannot join with a server token.
     let many = token(&cluster, &["--ttl", "0"]);
     let thief = Cluster::start_secure(1, &[]);
     let all = cluster.grpc(0);
     let taken = run_agent(&all, ("a1", &thief.dir.path().join("thief")), &many);
     waits_for(&taken, "is live");
     waits_for(&agent(&cluster, "a4", Some(&token(&cluster, &["--role", "server"]))), "not valid for this");
-    // Another cluster's token: the CA isn't its own, and the secret never leaves.
+    // With another cluster's token, the CA does not match, so the agent never sends the secret.
     let foreign = token(&thief, &[]);
     waits_for(&agent(&cluster, "a5", Some(&foreign)), "nothing was sent to it");
     let secret = foreign.rsplit('.').next().unwrap();
     let log = std::fs::read_to_string(cluster.data_dir(0).join("audit.log")).unwrap();
     assert!(!log.contains(secret) && !log.contains(foreign.parse::<JoinToken>().unwrap().id.as_str()), "{log}");
     assert!(log.contains(&format!("agent token {}", once.parse::<JoinToken>().unwrap().id)), "{log}");
-    // Its certificate is enough from now on, and the token may go.
+    // After joining, the node needs only its certificate, so the token can be deleted.
     let list = cluster.ok(&["token", "list"], "");
     assert!(!list.contains("first") && list.contains("<never>"), "{list}");
     let id = many.parse::<JoinToken>().unwrap().id;
     cluster.ok(&["token", "delete", &id], "");
     waits_for(&agent(&cluster, "a6", Some(&many)), "not valid for this");
     first.kill_9();
-    eventually("its silence", || (!is_live(&cluster, "a1")).then_some(()));
-    let _again = agent(&cluster, "a1", None);
-    eventually("the node again", || is_live(&cluster, "a1").then_some(()));
-    // Nothing of a token is in what the cluster stores or logs.
+    eventually("the node's lease expires", || (!is_live(&cluster, "a1")).then_some(()));
+    let _restarted = agent(&cluster, "a1", None);
+    eventually("the node is live again", || is_live(&cluster, "a1").then_some(()));
+    // The token's secret does not appear in the database.
     let data = cluster.data_dir(0).join("db");
     let secret = many.rsplit('.').next().unwrap().as_bytes().to_vec();
     for file in std::fs::read_dir(data).unwrap() {
         let bytes = std::fs::read(file.unwrap().path()).unwrap_or_default();
         assert!(!bytes.windows(secret.len()).any(|part| part == secret));
     }
-    // From a file, before or after the word `agent`.
+    // `--token-file` works before or after the `agent` subcommand.
     let file = crate::common::write(cluster.dir.path(), "token", &token(&cluster, &[]));
     for (name, before) in [("a8", true), ("a9", false)] {
         let mut command = Command::new(FAIRLEAD);
@@ -182,7 +183,7 @@ fn a_token_lets_nodes_join_once_and_only_where_it_is_from() {
         command.args(["agent", "--mode", "dry-run", "--node-ip", "127.0.0.1", "--node-name", name, "--state-dir"]);
         command.arg(cluster.dir.path().join(name)).args(flag.iter().filter(|_| !before));
         let _node = Process::start(&mut command, cluster.dir.path().join(format!("{name}.log")));
-        eventually("a node with a token's file", || is_live(&cluster, name).then_some(()));
+        eventually("a node joins with --token-file", || is_live(&cluster, name).then_some(()));
     }
     let expired = token(&cluster, &["--ttl", "1s"]);
     std::thread::sleep(Duration::from_millis(1_100));
@@ -191,22 +192,22 @@ fn a_token_lets_nodes_join_once_and_only_where_it_is_from() {
 }
 
 #[test]
-fn nodes_that_all_lost_everything_get_in_again() {
+fn nodes_rejoin_after_all_lose_their_state() {
     let cluster = Cluster::start_secure(1, &[]);
     let many = token(&cluster, &["--ttl", "0"]);
     let names = ["a1", "a2", "a3"];
     let mut nodes = names.map(|name| agent(&cluster, name, Some(&many)));
-    eventually("the nodes", || names.iter().all(|name| is_live(&cluster, name)).then_some(()));
+    eventually("the nodes are live", || names.iter().all(|name| is_live(&cluster, name)).then_some(()));
     nodes.iter_mut().for_each(Process::kill_9);
     names.iter().for_each(|name| std::fs::remove_dir_all(cluster.dir.path().join(name)).unwrap());
-    // So many at once are not believed to be dead: their leases stay.
-    let _again = names.map(|name| agent(&cluster, name, Some(&many)));
-    eventually("their certificates", || {
+    // When so many nodes go silent at once, the leader does not expire their leases.
+    let _restarted = names.map(|name| agent(&cluster, name, Some(&many)));
+    eventually("the nodes have new certificates", || {
         names.iter().all(|name| cluster.dir.path().join(name).join("node.pem").exists()).then_some(())
     });
-    eventually("the end of the alarm", || cluster.status()["alarms"].as_array()?.is_empty().then_some(()));
-    // Once most are heard, the lease of the last one may end just before it is heard, too.
-    eventually("all of them", || names.iter().all(|name| is_live(&cluster, name)).then_some(()));
+    eventually("the alarm clears", || cluster.status()["alarms"].as_array()?.is_empty().then_some(()));
+    // Once most nodes are back, the last one's lease may expire just before its heartbeat arrives.
+    eventually("all nodes are live again", || names.iter().all(|name| is_live(&cluster, name)).then_some(()));
 }
 
 fn run_agent(servers: &str, (name, dir): (&str, &Path), token: &str) -> Process {
@@ -217,24 +218,24 @@ fn run_agent(servers: &str, (name, dir): (&str, &Path), token: &str) -> Process 
 }
 
 #[test]
-fn certificates_are_renewed_and_authorities_rotated_without_a_restart() {
+fn renews_certificates_and_rotates_cas_without_restart() {
     let cluster = Cluster::start_secure(3, &["--certificate-life", "6s"]);
     let joins = token(&cluster, &["--ttl", "0"]);
     let node = agent(&cluster, "a1", Some(&joins));
-    eventually("the node", || is_live(&cluster, "a1").then_some(()));
+    eventually("the node is live", || is_live(&cluster, "a1").then_some(()));
     let ends = |what: &str| {
         let status = cluster.ok(&["cert", "status"], "");
         let line = status.lines().find(|line| line.contains(what)).unwrap().to_owned();
         line.split_whitespace().rev().nth(1).unwrap().to_owned()
     };
-    // Three lives of every certificate.
+    // Wait for three renewals of the server and peer certificates.
     for _ in 0..3 {
         let (server, peer) = (ends("server of n"), ends("peer of n"));
-        eventually("new certificates", || (ends("server of n") > server && ends("peer of n") > peer).then_some(()));
+        eventually("the certificates are renewed", || (ends("server of n") > server && ends("peer of n") > peer).then_some(()));
     }
-    eventually("the node renews", || node.output().contains("certificate is new").then_some(()));
+    eventually("the node renews its certificate", || node.output().contains("certificate is new").then_some(()));
     assert!(is_live(&cluster, "a1"));
-    // New authorities sign; whoever knows only the old ones, a token among them, goes on.
+    // After a rotation, clients and join tokens that trust only the old CAs keep working.
     for authority in ["client", "peer"] {
         let said = cluster.ok(&["cert", "rotate", authority], "");
         assert!(said.contains("generation 2 signs now"), "{said}");
@@ -242,20 +243,21 @@ fn certificates_are_renewed_and_authorities_rotated_without_a_restart() {
     let early = cluster.run(&["cert", "retire", "client", "2"], "");
     assert!(said(&early).contains("make a newer one first"), "{}", said(&early));
     let _late = agent(&cluster, "a2", Some(&joins));
-    eventually("a node with an old token", || is_live(&cluster, "a2").then_some(()));
+    eventually("a node joins with a token from before the rotation", || is_live(&cluster, "a2").then_some(()));
     cluster.ok(&["apply", "-f", "-"], &service("web"));
-    // Whoever has a certificate of the old one would lock itself out. Every server keeps a fresh way in.
+    // Retiring the CA that signed the caller's own certificate is rejected. Every server maintains an up-to-date
+    // administrator configuration.
     let refused = cluster.run(&["cert", "retire", "client", "1"], "");
     assert!(said(&refused).contains("lock yourself out"), "{}", said(&refused));
     let fresh = cluster.data_dir(0).join("admin.yaml");
     for authority in ["client", "peer"] {
-        eventually("the old authority may go, when what it signed has died out", || {
+        eventually("the old CA can be retired after its certificates are replaced", || {
             let mut command = Command::new(FAIRLEAD);
             let retired = run(command.arg("--config").arg(&fresh).args(["cert", "retire", authority, "1"]), "");
             retired.status.success().then_some(())
         });
     }
-    eventually("the first administrator is nobody", || {
+    eventually("the original administrator certificate is rejected", || {
         let output = cluster.run(&["get", "svc"], "");
         (!output.status.success()).then_some(())
     });
@@ -270,7 +272,7 @@ fn certificates_are_renewed_and_authorities_rotated_without_a_restart() {
 }
 
 #[test]
-fn roles_and_memories_end_with_their_namespace_and_watches_with_their_role() {
+fn deleting_namespace_removes_roles_history_and_watches() {
     let cluster = Cluster::start_secure(1, &[]);
     let user = |name: &str| crate::common::write(cluster.dir.path(), name, &cluster.ok(&["user", "create", name], ""));
     let (old, new) = (user("old"), user("new"));
@@ -284,11 +286,11 @@ fn roles_and_memories_end_with_their_namespace_and_watches_with_their_role() {
     let revision = cluster.status()["revision"].to_string();
     let listed = with(&old, &["auth", "list"]);
     assert!(said(&listed).contains("user:old"), "{}", said(&listed));
-    // Who watches is sent away when the role ends, by either API.
+    // A watch is terminated when the caller loses its role.
     let mut watch = Command::new(FAIRLEAD);
     watch.arg("--config").arg(&old).args(["-n", "team", "get", "svc", "-w", "--request-timeout", "30s"]);
     let mut watch = Process::start(&mut watch, cluster.dir.path().join("watch.log"));
-    eventually("what is there", || watch.output().contains("secret").then_some(()));
+    eventually("the watch lists the Service", || watch.output().contains("secret").then_some(()));
     cluster.ok(&["delete", "ns", "team"], "");
     cluster.ok(&["create", "ns", "team"], "");
     assert!(watch.wait(Duration::from_secs(30)).is_some_and(|ended| !ended.success()), "{}", watch.output());
@@ -299,7 +301,7 @@ fn roles_and_memories_end_with_their_namespace_and_watches_with_their_role() {
         let refused = with(&old, asked);
         assert!(said(&refused).contains("has no role"), "{asked:?} {}", said(&refused));
     }
-    // Whoever comes then learns nothing of what was there under this name.
+    // Users of the recreated namespace cannot see the history of its predecessor.
     cluster.ok(&["-n", "team", "auth", "bind", "user:new", "--role", "viewer"], "");
     let now = with(&new, &["get", "svc", "secret", "--revision", &revision]);
     assert!(said(&now).contains("is forgotten"), "{}", said(&now));
@@ -312,30 +314,31 @@ fn roles_and_memories_end_with_their_namespace_and_watches_with_their_role() {
 }
 
 #[test]
-fn nobody_is_locked_out_by_too_many_authorities() {
+fn limits_ca_generations_and_keeps_oldest_usable() {
     let cluster = Cluster::start_secure(1, &[]);
     let joins = token(&cluster, &[]);
     for generation in 2..=6 {
         let made = cluster.ok(&["cert", "rotate", "client"], "");
         assert!(made.contains(&format!("generation {generation} signs now")), "{made}");
     }
-    // One between them would still count with who trusts an older one, and take the way to the newest from it.
+    // A middle generation cannot be retired: clients that trust an older CA would still accept it, and would lose their
+    // chain to the newest one.
     let between = cluster.run(&["cert", "retire", "client", "3", "--force"], "");
     assert!(said(&between).contains("`fairlead cert retire client 1`"), "{}", said(&between));
     let refused = cluster.run(&["cert", "rotate", "client"], "");
     assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
     assert!(said(&refused).contains("`fairlead cert retire client 1`"), "{}", said(&refused));
-    // Who knows only the first meets what the last has signed.
-    eventually("the server's certificate by the sixth, the five ways to older ones, and all six", || {
+    // A client that trusts only the first CA must accept a certificate signed by the latest.
+    eventually("server.pem holds the new certificate, five cross-certificates and six CAs", || {
         let held = std::fs::read_to_string(cluster.data_dir(0).join("pki/server.pem")).ok()?;
         (held.matches("BEGIN CERTIFICATE").count() == 12).then_some(())
     });
     let _node = agent(&cluster, "a1", Some(&joins));
-    eventually("a node with a token of the first", || is_live(&cluster, "a1").then_some(()));
+    eventually("a node joins with a token from the first CA", || is_live(&cluster, "a1").then_some(()));
 }
 
 #[test]
-fn a_node_follows_a_new_authority_when_it_is_told_to() {
+fn agent_renew_switches_node_to_new_ca() {
     let cluster = Cluster::start_secure(3, &[]);
     let joins = token(&cluster, &[]);
     let state = cluster.dir.path().join("a1");
@@ -347,14 +350,14 @@ fn a_node_follows_a_new_authority_when_it_is_told_to() {
     let none = renew(&servers);
     assert!(!none.status.success() && said(&none).contains("has no certificate"), "{}", said(&none));
     let node = agent(&cluster, "a1", Some(&joins));
-    eventually("the node", || is_live(&cluster, "a1").then_some(()));
+    eventually("node a1 is live", || is_live(&cluster, "a1").then_some(()));
     cluster.ok(&["cert", "rotate", "client"], "");
-    // One that is away then comes back with what nobody trusts any more, and a new token.
+    // This node is offline while the old CA is retired, so it will need a new token to rejoin.
     let away = agent(&cluster, "a2", Some(&joins));
-    eventually("the other node", || is_live(&cluster, "a2").then_some(()));
+    eventually("node a2 is live", || is_live(&cluster, "a2").then_some(()));
     drop(away);
     let before = std::fs::read(state.join("node.pem")).unwrap();
-    // A server that is away is passed over; one that nobody can reach is named.
+    // An unreachable server is skipped. If none is reachable, the error names it.
     let nobody = renew("127.0.0.1:1");
     assert!(!nobody.status.success() && said(&nobody).contains("127.0.0.1:1"), "{}", said(&nobody));
     assert_eq!(std::fs::read(state.join("node.pem")).unwrap(), before);
@@ -371,14 +374,14 @@ fn a_node_follows_a_new_authority_when_it_is_told_to() {
         let node = status["nodes"].as_array()?.iter().find(|node| node["name"] == name)?.clone();
         (node["live"] == true && node["silentMs"].as_u64()? < 3_000).then_some(())
     };
-    let _again = agent(&cluster, "a1", None);
-    eventually("the node again, and the old authority gone", || is_heard("a1"));
+    let _restarted = agent(&cluster, "a1", None);
+    eventually("the renewed node reconnects after the old CA is retired", || is_heard("a1"));
     let joins = crate::common::text(&root(&["token", "create"]).stdout);
-    let _back = agent(&cluster, "a2", Some(joins.trim()));
-    eventually("the one that was away joins anew", || is_heard("a2"));
+    let _rejoined = agent(&cluster, "a2", Some(joins.trim()));
+    eventually("the offline node rejoins with a new token", || is_heard("a2"));
 }
 
-/// Sends and takes bytes as they are.
+/// A gRPC codec that sends raw bytes and discards responses.
 #[derive(Clone, Default)]
 struct Raw;
 
@@ -426,7 +429,8 @@ impl Decoder for Raw {
     }
 }
 
-/// A request that means something, for RPCs whose namespace or node counts.
+/// Returns an encoded request for `rpc`. It is empty unless authorization depends on the namespace or node in the
+/// request.
 fn sample(rpc: &str) -> Vec<u8> {
     let key = Some(ObjectKey { kind: Kind::Service.into(), namespace: "team".into(), name: "web".into() });
     let manifest = serde_json::json!({"apiVersion": "v1", "kind": "Service",
@@ -456,7 +460,7 @@ fn sample(rpc: &str) -> Vec<u8> {
             WritePodRequest { node: "own".into(), pod: Some(workload("own")), uid: String::new() }.encode_to_vec()
         }
         "Workloads/DeletePod" => {
-            // Not there: whoever may ask is told so.
+            // The pod does not exist, so an authorized caller gets "not found".
             let (name, uid) = ("gone-own".to_owned(), "u".to_owned());
             DeletePodRequest { node: "own".into(), namespace, name, uid, grace_period_seconds: 0 }.encode_to_vec()
         }
@@ -468,7 +472,7 @@ fn sample(rpc: &str) -> Vec<u8> {
     }
 }
 
-/// A pod that stands for something on a node's host.
+/// Returns a Pod that represents a workload on `node`.
 fn workload(node: &str) -> Pod {
     let marks = [(SOURCE, "file"), (ORIGIN, "web.yaml"), (HASH, "1"), (MIRROR, "1")];
     let metadata = ObjectMeta {
@@ -482,10 +486,18 @@ fn workload(node: &str) -> Pod {
     Pod { metadata: Some(metadata), spec: Some(spec), ..Pod::default() }
 }
 
-/// Who may call what. n: nobody's certificate, o: another node, w: the node itself, m: a member, s: a user without a
-/// role, t: a viewer of the namespace, v: a viewer, d: the namespace's editor, e: an editor, q: the namespace's
-/// administrator, a: an administrator. Written by hand, and not from the server's table. A token opens what its user's
-/// certificate does (S, V, A: tokens of s, v, a), an expired one (X) nothing, not even what is open to everybody.
+/// The identities that may call each RPC, one letter each:
+///
+/// - `n`: no certificate
+/// - `o`: another node
+/// - `w`: the node named in the request
+/// - `m`: a member
+/// - `s`: a user without a role
+/// - `t`, `d`, `q`: the namespace's viewer, editor and administrator
+/// - `v`, `e`, `a`: a cluster-wide viewer, editor and administrator
+///
+/// This table is deliberately independent of the server's own. A bearer token (`S`, `V`, `A`) grants the same as the
+/// certificate of `s`, `v` or `a`. An expired token (`X`) grants nothing, not even the RPCs that are open to everyone.
 const ALLOWED: &[(&str, &str)] = &[
     ("Bootstrap/Enroll", "nowmstvdeqa"),
     ("Bootstrap/Renew", "ow"),
@@ -535,7 +547,8 @@ async fn connect(address: &str, credentials: &Credentials) -> Result<Channel, St
     transport.connect(endpoint, SERVER_NAME).await.map_err(|error| format!("{error:?}"))
 }
 
-/// Calls an RPC, with a token unless it is empty; an answer that doesn't come within two seconds is a call that was let in.
+/// Calls an RPC, with a bearer token unless `token` is empty. A call that is still pending after two seconds counts as
+/// authorized.
 async fn call((channel, token): (&Channel, &str), path: &str, message: Vec<u8>) -> Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.map_err(|error| Status::unavailable(format!("{error:?}")))?;
@@ -559,7 +572,7 @@ async fn issue(admin: &mut AccessClient<Channel>, (name, group): (&str, &str), t
     Credentials { ca: answer.ca, certificate: answer.certificate, key }
 }
 
-/// Makes a user's token; the first may have to wait for the machine version.
+/// Creates a user's bearer token, retrying until the machine version supports tokens.
 async fn bearer(admin: &mut AccessClient<Channel>, (name, group): (&str, &str), ttl_seconds: u64) -> String {
     let groups = if group.is_empty() { Vec::new() } else { vec![group.to_owned()] };
     loop {
@@ -574,7 +587,7 @@ async fn bearer(admin: &mut AccessClient<Channel>, (name, group): (&str, &str), 
 }
 
 #[test]
-fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
+fn every_rpc_allows_exactly_the_expected_identities() {
     let cluster = Cluster::start_secure(1, &[]);
     let address = cluster.grpc(0);
     cluster.ok(&["create", "namespace", "team"], "");
@@ -627,7 +640,7 @@ fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
         }
         let descriptors = FileDescriptorSet::decode(fairlead_proto::DESCRIPTORS).unwrap();
         let mut tried = 0;
-        // The token of X, and the certificate of `late`.
+        // Wait for token X and the certificate of `late` to expire.
         tokio::time::sleep(Duration::from_millis(1_500)).await;
         let mut everybody: Vec<_> =
             everybody.into_iter().map(|(letter, credentials)| (letter, credentials, String::new())).collect();
@@ -639,22 +652,24 @@ fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
                     for method in &service.method {
                         let rpc = format!("{}/{}", service.name(), method.name());
                         let path = format!("/{}.{rpc}", file.package());
-                        // Members' own RPCs are not on this port at all.
+                        // Peer RPCs are not served on the client port.
                         let may = if file.package() == "fairlead.v1" {
                             let listed = ALLOWED.iter().find(|(name, _)| *name == rpc);
                             let who = letter.to_ascii_lowercase();
-                            listed.unwrap_or_else(|| panic!("nobody has said who may call {rpc}")).1.contains(who)
+                            listed.unwrap_or_else(|| panic!("{rpc} is missing from the table of allowed callers")).1.contains(who)
                         } else {
                             false
                         };
-                        // What an administrator does to everybody else is tried last, by others' refusals.
+                        // An authorized CA change would affect every other identity, so only denials are tested for
+                        // these RPCs.
                         if may && matches!(rpc.as_str(), "Access/RotateAuthority" | "Access/RetireAuthority") {
                             continue;
                         }
                         let answer = call((&channel, token), &path, sample(&rpc)).await;
                         let refused = answer.as_ref().err().is_some_and(|status| match status.code() {
                             Code::PermissionDenied => true,
-                            // A door that is open to everybody, and a wrong key.
+                            // Enroll is open to everyone. Its Unauthenticated for a bad join token is not an access
+                            // denial, but one for a bad bearer token is.
                             Code::Unauthenticated => {
                                 rpc != "Bootstrap/Enroll" || status.message().contains("bearer token")
                             }
@@ -672,8 +687,9 @@ fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
             let line: serde_json::Value = serde_json::from_str(line).unwrap();
             line["identity"] == "user:v" && line["rpc"] == "Drain" && line["outcome"] == "PermissionDenied"
         };
-        assert!(log.lines().any(is_refusal), "a refusal is noted");
-        // Certificates that prove nothing: of another authority, or no longer good. The members' own is another's here.
+        assert!(log.lines().any(is_refusal), "the denial must be in the audit log");
+        // Certificates that are expired or from another CA are rejected. On the client port, the peer CA counts as
+        // another CA.
         let foreign = Cluster::start_secure(1, &[]);
         let strange = foreign.data_dir(0).join("pki/server.pem");
         let strange = std::fs::read_to_string(strange).unwrap();
@@ -689,11 +705,12 @@ fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
                     .map_err(|it| format!("{it:?}")),
                 Err(error) => Err(error),
             };
-            // Nothing of the service answers; whether the alert is heard before the connection's end is chance.
+            // The request never reaches the service. Whether the client sees the TLS alert or the closed connection
+            // first is a race.
             let why = answer.expect_err(what);
             assert!(!why.contains("token") && (why.contains("alert") || why.contains("closed")), "{what}: {why}");
         }
-        // And no certificate of the clients' authority opens the members' port, and no token.
+        // The peer port accepts neither certificates from the client CA nor bearer tokens.
         let status = cluster.status();
         let peers = status["members"][0]["peerAddress"].as_str().unwrap().to_owned();
         let client_side = Credentials { ca: file("peer-ca.pem"), ..member };
@@ -708,8 +725,8 @@ fn every_rpc_is_open_to_whom_it_should_be_and_to_nobody_else() {
                     .map_err(|it| format!("{it:?}")),
                 Err(error) => Err(format!("{error:?}")),
             };
-            let refused = |why: &String| why.contains("alert") || why.contains("closed") || why.contains("certificate");
-            assert!(answer.as_ref().is_err_and(refused), "{answer:?}");
+            let is_tls_failure = |why: &String| why.contains("alert") || why.contains("closed") || why.contains("certificate");
+            assert!(answer.as_ref().is_err_and(is_tls_failure), "{answer:?}");
         }
     });
 }

@@ -1,11 +1,12 @@
-//! The real binary as a cluster: kill -9 of the leader, of everyone; wrong starts and bad input.
+//! Tests clusters of real server processes: crashes, loss of quorum, invalid startup flags, invalid input, object
+//! history and systemd notifications.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use std::process::Command;
 use std::time::Duration;
 
 #[test]
-fn nothing_acknowledged_is_lost_by_killing_the_leader_and_then_everyone() {
+fn acknowledged_writes_survive_killing_leader_then_all_members() {
     let mut cluster = Cluster::start(3);
     for round in 0..10 {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("before-{round}")));
@@ -26,7 +27,7 @@ fn nothing_acknowledged_is_lost_by_killing_the_leader_and_then_everyone() {
     let names = cluster.ok(&["get", "svc", "-o", "name"], "");
     assert_eq!(names.lines().count(), 20, "{names}");
     cluster.ok(&["delete", "svc", "before-0"], "");
-    let digests = eventually("three members at one revision with one digest", || {
+    let digests = eventually("all three members have the same revision and digest", || {
         let status = cluster.status();
         let members = status["members"].as_array()?.clone();
         let digest = |index: usize| {
@@ -40,7 +41,7 @@ fn nothing_acknowledged_is_lost_by_killing_the_leader_and_then_everyone() {
 }
 
 #[test]
-fn a_cluster_without_quorum_says_so_and_comes_back() {
+fn writes_fail_without_quorum_and_resume_with_it() {
     let mut cluster = Cluster::start(3);
     for index in [1, 2] {
         cluster.servers[index].as_mut().unwrap().kill_9();
@@ -51,11 +52,11 @@ fn a_cluster_without_quorum_says_so_and_comes_back() {
     for index in [1, 2] {
         cluster.start_server(index);
     }
-    eventually("writes again", || cluster.run(&["apply", "-f", "-"], &service("again")).status.success().then_some(()));
+    eventually("writes succeed again", || cluster.run(&["apply", "-f", "-"], &service("again")).status.success().then_some(()));
 }
 
 #[test]
-fn wrong_starts_say_what_to_do() {
+fn invalid_startup_reports_the_cause() {
     let mut cluster = Cluster::start(1);
     let second = run(&mut cluster.server_command(0), "");
     assert!(!second.status.success());
@@ -77,7 +78,7 @@ fn wrong_starts_say_what_to_do() {
 }
 
 #[test]
-fn a_namespace_and_what_is_in_it_are_deleted_by_one_file() {
+fn deletes_namespace_and_contents_from_one_manifest() {
     let cluster = Cluster::start(1);
     let inside = service("web").replace("metadata:", "metadata:\n  namespace: team");
     let all = format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: team}}\n---\n{inside}");
@@ -85,16 +86,16 @@ fn a_namespace_and_what_is_in_it_are_deleted_by_one_file() {
     let mut watch = cluster.cli();
     watch.args(["get", "svc", "-A", "-w", "-o", "json", "--output-watch-events"]);
     let watch = Process::start(&mut watch, cluster.dir.path().join("watch.log"));
-    eventually("what is there", || watch.output().contains(r#""type":"ADDED"#).then_some(()));
+    eventually("the watch lists the Service", || watch.output().contains(r#""type":"ADDED"#).then_some(()));
     let said = cluster.ok(&["delete", "-f", "-"], &all);
     assert!(said.contains("\"team\" deleted") && said.contains("\"web\" deleted"), "{said}");
-    eventually("its end", || watch.output().contains(r#""type":"DELETED"#).then_some(()));
-    // What never was there is still not found.
+    eventually("the watch reports the deletion", || watch.output().contains(r#""type":"DELETED"#).then_some(()));
+    // An object that never existed is still reported as not found.
     assert!(!cluster.run(&["-n", "team", "delete", "svc", "other"], "").status.success());
 }
 
 #[test]
-fn a_member_with_data_joins_nobody_by_mistake() {
+fn rejects_join_flag_for_member_with_existing_data() {
     let mut cluster = Cluster::start(1);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     cluster.servers[0].as_mut().unwrap().kill_9();
@@ -118,23 +119,23 @@ fn a_member_with_data_joins_nobody_by_mistake() {
 }
 
 #[test]
-fn a_node_that_is_deleted_while_its_agent_runs_comes_back() {
+fn deleted_node_reregisters_while_agent_runs() {
     let cluster = Cluster::start_secure(1, &[]);
     let _agent = cluster.agent("a1");
     let node = || {
         let status = cluster.status();
         status["nodes"].as_array()?.iter().find(|node| node["name"] == "a1" && node["live"] == true).cloned()
     };
-    eventually("the node", node);
+    eventually("the node is live", node);
     let uid = || cluster.ok(&["get", "node", "a1", "-o", "jsonpath={.metadata.uid}"], "");
     let before = uid();
     cluster.ok(&["delete", "node", "a1"], "");
-    eventually("the node again", || node().filter(|_| uid() != before));
+    eventually("the node is recreated", || node().filter(|_| uid() != before));
     cluster.ok(&["apply", "--wait=programmed", "-f", "-"], &service("web"));
 }
 
 #[test]
-fn bad_input_gets_one_clear_error_and_changes_nothing() {
+fn invalid_manifests_fail_clearly_and_change_nothing() {
     let cluster = Cluster::start(1);
     let before = cluster.status()["revision"].clone();
     let long = format!(
@@ -178,7 +179,7 @@ fn bad_input_gets_one_clear_error_and_changes_nothing() {
 }
 
 #[test]
-fn an_objects_past_is_shown_compared_and_brought_back() {
+fn history_diff_and_rollback_use_past_revisions() {
     let cluster = Cluster::start(3);
     let field = |path: &str| cluster.ok(&["get", "svc", "web", "-o", &format!("jsonpath={{{path}}}")], "");
     cluster.ok(&["apply", "-f", "-"], &service("web"));
@@ -192,34 +193,35 @@ fn an_objects_past_is_shown_compared_and_brought_back() {
     let difference = run(cluster.cli().args(["diff", "svc/web", "--revision", &format!("{first}..{second}")]), "");
     assert_eq!(text(&difference.stdout), "metadata.labels.tier: none → \"front\"\n");
     assert_eq!(difference.status.code(), Some(1));
-    assert_eq!(cluster.ok(&["diff", "svc", "web", "--revision", &second], ""), "", "nothing since");
+    assert_eq!(cluster.ok(&["diff", "svc", "web", "--revision", &second], ""), "", "nothing has changed since that revision");
     cluster.ok(&["delete", "svc", "web"], "");
     cluster.ok(&["rollback", "svc", "web", "--to-revision", &second, "--dry-run=server"], "");
-    assert!(!cluster.run(&["get", "svc", "web"], "").status.success(), "a dry run keeps nothing");
+    assert!(!cluster.run(&["get", "svc", "web"], "").status.success(), "a dry run must not restore the Service");
     let said = cluster.ok(&["rollback", "svc", "web", "--to-revision", &second], "");
     assert_eq!(said, format!("service/web rolled back to revision {second}\n"));
     assert_eq!((field(".spec.clusterIP"), field(".metadata.labels.tier")), (address.clone(), "front".to_owned()));
     cluster.ok(&["rollback", "svc/web", "--to-revision", &first], "");
     assert_eq!((field(".spec.clusterIP"), field(".metadata.labels.tier")), (address, String::new()));
-    // What is applied next is merged with what was applied then, not with what was applied last.
-    let on = |port: &str| {
-        let ports = format!("  ports:\n  - {{port: {port}}}\n");
+    // After a rollback, the next apply merges with the restored revision's last-applied configuration, not with the
+    // most recent one.
+    let with_port = |number: &str| {
+        let ports = format!("  ports:\n  - {{port: {number}}}\n");
         format!("apiVersion: v1\nkind: Service\nmetadata: {{name: other}}\nspec:\n  selector: {{app: web}}\n{ports}")
     };
-    cluster.ok(&["apply", "-f", "-"], &on("80"));
+    cluster.ok(&["apply", "-f", "-"], &with_port("80"));
     let port = |path: &str| cluster.ok(&["get", "svc", "other", "-o", &format!("jsonpath={{{path}}}")], "");
     let before = port(".metadata.resourceVersion");
-    cluster.ok(&["apply", "-f", "-"], &on("81"));
+    cluster.ok(&["apply", "-f", "-"], &with_port("81"));
     cluster.ok(&["rollback", "svc", "other", "--to-revision", &before], "");
     assert_eq!(port(".spec.ports[*].port"), "80");
-    cluster.ok(&["apply", "-f", "-"], &on("81"));
+    cluster.ok(&["apply", "-f", "-"], &with_port("81"));
     assert_eq!(port(".spec.ports[*].port"), "81");
 
     let unknown = cluster.run(&["diff", "svc", "nope", "--revision", &first], "");
     assert_eq!(unknown.status.code(), Some(2), "{}", text(&unknown.stderr));
-    // Created again meanwhile, it has another address, and keeps that.
+    // A Service that was recreated with a different ClusterIP keeps that address on rollback.
     cluster.ok(&["delete", "svc", "other"], "");
-    let elsewhere = on("82").replace("spec:\n", "spec:\n  clusterIP: 10.96.7.9\n");
+    let elsewhere = with_port("82").replace("spec:\n", "spec:\n  clusterIP: 10.96.7.9\n");
     cluster.ok(&["apply", "-f", "-"], &elsewhere);
     cluster.ok(&["rollback", "svc", "other", "--to-revision", &before], "");
     assert_eq!((port(".spec.clusterIP").as_str(), port(".spec.ports[*].port").as_str()), ("10.96.7.9", "80"));
@@ -228,8 +230,8 @@ fn an_objects_past_is_shown_compared_and_brought_back() {
     let lines: Vec<String> =
         history.lines().map(|line| line.split_whitespace().skip(3).collect::<Vec<_>>().join(" ")).collect();
     assert!(history.lines().all(|line| line.split_whitespace().nth(2) == Some("unsecured")), "{history}");
-    let (on, off) = ("metadata.labels.tier: none → \"front\"", "metadata.labels.tier: \"front\" → none");
-    assert_eq!(lines, ["created", on, "deleted", "created", off], "{history}");
+    let (label_added, label_removed) = ("metadata.labels.tier: none → \"front\"", "metadata.labels.tier: \"front\" → none");
+    assert_eq!(lines, ["created", label_added, "deleted", "created", label_removed], "{history}");
     assert_eq!(cluster.ok(&["history", "svc/web", "--limit", "1", "--no-headers"], "").lines().count(), 1);
     for (args, says) in [
         (&["history", "svc", "nope"] as &[&str], "\"nope\" not found"),
@@ -251,7 +253,7 @@ fn an_objects_past_is_shown_compared_and_brought_back() {
 }
 
 #[test]
-fn an_address_is_taken_once_and_freed_at_once() {
+fn cluster_ip_is_exclusive_and_freed_on_delete() {
     let cluster = Cluster::start(1);
     let with = |name: &str| service(name).replace("spec:\n", "spec:\n  clusterIP: 10.96.7.7\n");
     cluster.ok(&["apply", "-f", "-"], &with("first"));
@@ -263,7 +265,7 @@ fn an_address_is_taken_once_and_freed_at_once() {
 }
 
 #[test]
-fn dev_is_ready_and_its_client_configuration_works() {
+fn dev_becomes_ready_with_working_client_config() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(crate::common::FAIRLEAD);
     command.args(["dev", "--mode", "dry-run", "--data-dir"]).arg(dir.path());
@@ -287,7 +289,7 @@ fn dev_is_ready_and_its_client_configuration_works() {
 }
 
 #[test]
-fn systemd_hears_when_it_is_ready_that_it_is_well_and_when_it_stops() {
+fn notifies_systemd_of_readiness_watchdog_and_stop() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let socket = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
@@ -297,15 +299,16 @@ fn systemd_hears_when_it_is_ready_that_it_is_well_and_when_it_stops() {
         let length = socket.recv(&mut buffer).unwrap();
         String::from_utf8_lossy(&buffer[..length]).into_owned()
     };
-    let hears = |line: &str| eventually(line, || heard().lines().any(|heard| heard == line).then_some(()));
+    let hears = |line: &str| eventually(line, || heard().lines().any(|received| received == line).then_some(()));
     let mut cluster = Cluster::prepare(2);
     let mut command = cluster.server_command(0);
     command.env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "300000");
     let mut server = crate::common::Process::start(&mut command, dir.path().join("log"));
     assert_eq!(heard(), "STATUS=starting");
-    // It has founded nothing yet: the other founder isn't there. A unit must not wait for that.
+    // The cluster is not bootstrapped yet, because the other initial member is missing. The unit must become ready
+    // regardless.
     assert_eq!(heard(), "READY=1\nSTATUS=waiting for the other members");
-    // Every port is open by then, DNS' too, where every question fails, so that a client asks another server.
+    // All ports are open by now. DNS returns SERVFAIL, so that clients try another server.
     let [dns, https] = [cluster.dns_port(0).to_string(), cluster.https(0)];
     let asked =
         Command::new("dig").args(["@127.0.0.1", "-p", &dns, "+tries=1", "x.default.svc.cluster.local"]).output();
@@ -314,9 +317,9 @@ fn systemd_hears_when_it_is_ready_that_it_is_well_and_when_it_stops() {
     assert!(std::net::TcpStream::connect(https).is_ok());
     assert_eq!((heard(), heard()), ("WATCHDOG=1".to_owned(), "WATCHDOG=1".to_owned()));
     cluster.start_server(1);
-    eventually("the cluster", || cluster.run(&["get", "namespace", "default"], "").status.success().then_some(()));
+    eventually("the cluster is ready", || cluster.run(&["get", "namespace", "default"], "").status.success().then_some(()));
     hears("WATCHDOG=1");
-    eventually("its part", || {
+    eventually("the status reports the server's Raft role", || {
         heard().lines().any(|line| line.contains("2 voters") || line.contains("follows")).then_some(())
     });
     server.signal(nix::sys::signal::Signal::SIGTERM);
@@ -325,7 +328,7 @@ fn systemd_hears_when_it_is_ready_that_it_is_well_and_when_it_stops() {
 }
 
 #[test]
-fn a_leader_that_slept_through_an_election_answers_nothing_old() {
+fn deposed_leader_serves_no_stale_reads() {
     use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
     let cluster = Cluster::start(3);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
@@ -333,7 +336,7 @@ fn a_leader_that_slept_through_an_election_answers_nothing_old() {
         let old = cluster.leader();
         cluster.servers[old].as_ref().unwrap().signal(SIGSTOP);
         let others: Vec<String> = (0..3).filter(|index| *index != old).map(|index| cluster.grpc(index)).collect();
-        // The first write after the election, and a read right behind it, by the others.
+        // The other members serve the first write after the election, and a read right after it.
         let value = format!("round-{round}");
         let ask = |servers: &str, args: &[&str]| {
             let mut command = Command::new(FAIRLEAD);
@@ -343,7 +346,7 @@ fn a_leader_that_slept_through_an_election_answers_nothing_old() {
         assert!(written.status.success(), "{}", text(&written.stderr));
         let path = "jsonpath={.metadata.annotations.x}";
         assert_eq!(text(&ask(&others.join(","), &["get", "service", "web", "-o", path]).stdout), value);
-        // It wakes up believing that it leads: it must not answer with what it has.
+        // The old leader resumes and still believes that it leads. It must not respond from its stale state.
         cluster.servers[old].as_ref().unwrap().signal(SIGCONT);
         let read = ask(&cluster.grpc(old), &["get", "service", "web", "-o", path]);
         assert!(read.status.success(), "{}", text(&read.stderr));

@@ -1,13 +1,14 @@
-//! EndpointSlices that somebody wrote by hand, from a manifest to DNS and to what a node's kernel should hold.
+//! Tests user-written EndpointSlices, from the manifest through to DNS answers and a node's desired rules.
 //!
-//! Needs dig.
+//! Requires dig.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, text};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// A service without a selector and one that is headless; hosts of two zones behind each, one of them not ready.
+/// A Service without a selector, with endpoints in two zones, and a headless Service. Each has one endpoint that is not
+/// ready.
 const MANIFESTS: &str = r"
 apiVersion: v1
 kind: Service
@@ -64,7 +65,7 @@ fn set(texts: &[&str]) -> BTreeSet<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-/// The endpoints that the node should have for a port of service db.
+/// Returns the node's desired backends for `port` of the Service `db`.
 fn backends(cluster: &Cluster, port: u64) -> Option<BTreeSet<String>> {
     let shown: Value = serde_json::from_str(&cluster.ok(&["dataplane", "list", "-o", "json"], "")).unwrap();
     let frontends = shown.pointer("/nodes/0/frontends")?.as_array()?.clone();
@@ -75,7 +76,7 @@ fn backends(cluster: &Cluster, port: u64) -> Option<BTreeSet<String>> {
 }
 
 #[test]
-fn hosts_behind_a_hand_written_slice_are_found_by_name_and_served_by_nodes() {
+fn custom_slice_endpoints_reach_dns_and_dataplane() {
     let cluster = Cluster::start(1);
     let mut agent = Command::new(FAIRLEAD);
     agent.args(["--insecure", "--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-name", "node1"]);
@@ -86,13 +87,14 @@ fn hosts_behind_a_hand_written_slice_are_found_by_name_and_served_by_nodes() {
     assert!(applied.contains("endpointslice.discovery.k8s.io/db-east created"), "{applied}");
     let again = cluster.ok(&["apply", "-f", "-"], MANIFESTS);
     assert_eq!(again.lines().filter(|line| line.ends_with(" unchanged")).count(), 5, "{again}");
-    // A port is served by ports of its name; in the node's zone, once however many slices give it.
+    // A Service port maps to slice ports of the same name. Only endpoints in the node's zone are used, each once even
+    // if several slices list it.
     let served = |expect: &[&str]| {
         eventually(&format!("node1 to serve {expect:?}"), || (backends(&cluster, 5432)? == set(expect)).then_some(()));
     };
     served(&["192.0.2.1:15432"]);
     assert_eq!(backends(&cluster, 80), Some(set(&[])), "no slice has a port named admin");
-    // DNS: addresses of those that are ready, host names, ports.
+    // DNS serves ready endpoints' addresses, hostnames and ports.
     let found = |name: &str, kind: &str, expect: &[&str]| {
         eventually(&format!("{kind} of {name}"), || (dig(&cluster, name, kind) == set(expect)).then_some(()));
     };
@@ -102,7 +104,7 @@ fn hosts_behind_a_hand_written_slice_are_found_by_name_and_served_by_nodes() {
     found("peer-c.peers", "A", &[]);
     let srv = |label: &str| format!("0 50 7001 {label}.peers.default.svc.cluster.local.");
     found("_raft._tcp.peers", "SRV", &[&srv("peer-a"), &srv("192-0-2-12")]);
-    // A change, a move to another service and a deletion are seen at once.
+    // Updating a slice, moving it to another Service and deleting it all take effect.
     let ready = MANIFESTS.replace("conditions: {ready: false}", "conditions: {ready: true}");
     cluster.ok(&["apply", "-f", "-"], &ready);
     served(&["192.0.2.1:15432", "192.0.2.2:15432"]);
@@ -117,7 +119,7 @@ fn hosts_behind_a_hand_written_slice_are_found_by_name_and_served_by_nodes() {
 }
 
 #[test]
-fn the_command_line_shows_slices_of_both_kinds_and_says_what_is_wrong() {
+fn cli_lists_custom_and_derived_slices_and_explains_errors() {
     let cluster = Cluster::start(1);
     cluster.ok(&["apply", "-f", "-"], MANIFESTS);
     cluster.ok(&["apply", "-f", "-"], &crate::common::service("web"));
@@ -133,9 +135,9 @@ fn the_command_line_shows_slices_of_both_kinds_and_says_what_is_wrong() {
     assert_eq!(names(&[&all[3]]), [all[3].as_str()]);
     let described = cluster.ok(&["describe", "svc", "db"], "");
     assert!(described.contains("192.0.2.1:15432"), "{described}");
-    // The record shows them all, and is nobody's to delete.
+    // The Endpoints object shows the addresses of all slices, and cannot be deleted directly.
     let record = cluster.ok(&["get", "endpoints", "db", "-o", "jsonpath={.subsets[*].addresses[*].ip}"], "");
-    assert_eq!(record, "192.0.2.1 192.0.2.1 192.0.2.3", "by ports, which differ");
+    assert_eq!(record, "192.0.2.1 192.0.2.1 192.0.2.3", "subsets are grouped by port set, so 192.0.2.1 appears twice");
     for (args, says) in [
         (
             &["delete", "endpoints", "db"] as &[&str],
@@ -151,7 +153,7 @@ fn the_command_line_shows_slices_of_both_kinds_and_says_what_is_wrong() {
     }
     let why = text(&cluster.run(&["why", "db"], "").stdout);
     assert!(why.contains("its port 80 is served by endpoint ports of the same name, \"admin\" (TCP)"), "{why}");
-    // What it was, and back.
+    // A deleted slice can be restored from its history.
     cluster.ok(&["delete", "endpointslice", "peers-1"], "");
     let history = cluster.ok(&["history", "endpointslice", "peers-1", "--no-headers"], "");
     let first = history.split_whitespace().next().unwrap();

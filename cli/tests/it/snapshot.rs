@@ -1,4 +1,5 @@
-//! Backups from outside: saved while others write, checked, and made a new cluster of that nobody sees go back.
+//! End-to-end test of backups: save one during writes, verify it, and restore it as a new cluster whose revision never
+//! goes backwards.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use std::process::{Command, Output};
@@ -26,7 +27,7 @@ fn acknowledged(cluster: &Cluster) -> Option<u64> {
 }
 
 #[test]
-fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
+fn restored_cluster_continues_from_backup() {
     let mut old = Cluster::start_secure(3, &[]);
     let state = old.dir.path().join("a1");
     let token = old.ok(&["token", "create"], "");
@@ -34,8 +35,8 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
     for name in ["one", "two", "three"] {
         old.ok(&["apply", "-f", "-"], &service(name));
     }
-    eventually("the node", || acknowledged(&old));
-    // Saved while others write.
+    eventually("the node is live", || acknowledged(&old));
+    // Save the snapshot during concurrent writes.
     let file = old.dir.path().join("backup");
     let path = file.to_str().unwrap();
     let stop = AtomicBool::new(false);
@@ -64,7 +65,7 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
     let seen = old.status()["revision"].as_u64().unwrap();
     assert!(saved_at > 0 && saved_at < seen);
     let ip = old.ok(&["get", "svc", "two", "-o", "jsonpath={.spec.clusterIP}"], "");
-    // A damaged one is refused, and nothing is made of it.
+    // A corrupted snapshot is rejected.
     let mut bytes = std::fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -72,7 +73,7 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
     std::fs::write(&harmed, &bytes).unwrap();
     let refused = old.run(&["snapshot", "status", harmed.to_str().unwrap()], "");
     assert_eq!(refused.status.code(), Some(1), "{}", said(&refused));
-    // All servers are lost.
+    // Simulate the loss of all servers.
     node.kill_9();
     for server in old.servers.iter_mut().flatten() {
         server.kill_9();
@@ -97,7 +98,8 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
         let again = run(&mut command, "");
         assert!(said(&again).contains("not empty"), "{}", said(&again));
     }
-    // The third founder was forgotten: it has the authorities and the list, and still is no member of this cluster.
+    // The third member was not restored. It has the CAs and the initial member list, but must still not join the
+    // cluster.
     let ca = new.data_dir(2).join("pki/ca");
     std::fs::create_dir_all(&ca).unwrap();
     for file in ["client.pem", "peer.pem"] {
@@ -106,7 +108,7 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
     for index in 0..3 {
         new.start_server(index);
     }
-    eventually("the restored cluster", || {
+    eventually("the restored cluster is ready", || {
         new.admin.as_ref()?.exists().then_some(())?;
         new.run(&["get", "svc", "one"], "").status.success().then_some(())
     });
@@ -122,16 +124,16 @@ fn a_backup_becomes_a_new_cluster_that_goes_on_from_it() {
     command.args(["snapshot", "restore", path, "--name", "n3", "--initial-cluster", &new.founders(), "--data-dir"]);
     assert!(run(command.arg(new.data_dir(2)), "").status.success());
     new.start_server(2);
-    eventually("all three", || {
+    eventually("all three members are reachable", || {
         let status = new.status();
         let all = status["members"].as_array()?;
         (all.len() == 3 && all.iter().all(|member| member["error"] == "")).then_some(())
     });
-    // Whoever saw the old cluster's later revisions starts anew, and a node with its old view and certificate goes on.
+    // Watches work on the restored cluster, and a node resumes with its old certificate and saved view.
     let watch = new.run(&["get", "svc", "-w", "--request-timeout", "5s", "-o", "name"], "");
     assert!(text(&watch.stdout).contains("service/one"), "{}", said(&watch));
     let _node = agent(&new, &state, None);
-    eventually("the node is served again", || acknowledged(&new).filter(|revision| *revision >= now));
+    eventually("the node acknowledges a restored revision", || acknowledged(&new).filter(|revision| *revision >= now));
     new.ok(&["apply", "-f", "-"], &service("after"));
     let taken = new.ok(&["get", "svc", "after", "-o", "jsonpath={.spec.clusterIP}"], "");
     assert_ne!(taken, ip);

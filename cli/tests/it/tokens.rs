@@ -1,6 +1,7 @@
-//! Bearer tokens of users from outside, on both doors: who they are, how long they count, and that nobody finds one.
+//! End-to-end tests of users' bearer tokens over gRPC and HTTPS: identity, expiry, revocation, and that secrets are
+//! never logged or stored.
 //!
-//! Needs curl.
+//! Requires curl.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use fairlead_proto::token::UserToken;
@@ -12,21 +13,21 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 const SERVICES: &str = "/api/v1/namespaces/team/services";
-/// A token as good as any, but for nobody's having made it.
+/// A well-formed token that was never issued.
 const GUESSED: &str = "flu1.0123456789.0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f0f";
 
 fn said(output: &Output) -> String {
     format!("{}{}", text(&output.stdout), text(&output.stderr))
 }
 
-/// Makes a token; the first may have to wait for the machine version.
+/// Creates a user token, retrying until the machine version supports tokens.
 fn create(cluster: &Cluster, arguments: &[&str]) -> UserToken {
     let made = eventually("a token", || {
         let output = cluster.run(&[&["user", "token", "create"], arguments].concat(), "");
         assert!(output.status.success() || said(&output).contains("machine version"), "{}", said(&output));
         output.status.success().then(|| text(&output.stdout))
     });
-    assert_eq!(made.lines().count(), 1, "standard output has the token and nothing else");
+    assert_eq!(made.lines().count(), 1, "stdout must contain only the token");
     made.parse().unwrap()
 }
 
@@ -42,14 +43,15 @@ fn kept(cluster: &Cluster, token: &UserToken) -> PathBuf {
     path
 }
 
-/// `fairlead` with a token, against one server.
+/// Builds a `fairlead` command that sends `token` to server `index`.
 fn with(cluster: &Cluster, index: usize, token: &UserToken) -> Command {
     let mut command = cluster.cli();
     command.args(["--server", &cluster.grpc(index), "--token-file"]).arg(kept(cluster, token));
     command
 }
 
-/// The command line of curl; the header comes by a file, as it should.
+/// Builds a curl command for `path` on server `index`. The Authorization header is passed in a file, to keep it off the
+/// command line.
 fn curl(cluster: &Cluster, (index, path): (usize, &str), authorization: &str) -> Command {
     let mut command = Command::new("curl");
     command.args(["-sS", "-m", "30", "--cacert"]).arg(cluster.data_dir(index).join("pki/client-ca.pem"));
@@ -65,7 +67,7 @@ fn curl(cluster: &Cluster, (index, path): (usize, &str), authorization: &str) ->
     command
 }
 
-/// What a server answers to who shows this.
+/// Sends a GET with the given Authorization header, and returns the status code and body.
 fn answer(cluster: &Cluster, at: (usize, &str), authorization: &str) -> (u16, String) {
     let output = run(curl(cluster, at, authorization).args(["-w", "\n%{http_code}"]), "");
     let said = text(&output.stdout);
@@ -77,14 +79,14 @@ fn bearer(token: &UserToken) -> String {
     format!("Bearer {token}")
 }
 
-/// A team with a service, and bob who may look at it.
+/// Creates the namespace `team` with a Service, and makes bob a viewer of it.
 fn team(cluster: &Cluster) {
     cluster.ok(&["create", "namespace", "team"], "");
     cluster.ok(&["apply", "-n", "team", "-f", "-"], &service("web"));
     cluster.ok(&["auth", "bind", "user:bob", "--role", "viewer", "-n", "team"], "");
 }
 
-/// All that a cluster's servers wrote: logs, audit logs, databases.
+/// Reads every file under `dir`, including the servers' logs, audit logs and databases.
 fn written(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut found = Vec::new();
     for path in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
@@ -98,9 +100,9 @@ fn written(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 }
 
 #[test]
-fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
+fn token_authenticates_on_every_server_and_never_leaks() {
     let mut cluster = Cluster::prepare_secure(3, &[]);
-    // As much as can be logged.
+    // Log as verbosely as possible.
     let chatty =
         "info,fairlead_server=trace,h2=trace,hyper=trace,hyper_util=trace,tonic=trace,tower=trace,rustls=trace";
     cluster.variables.push(("FAIRLEAD_LOG".into(), chatty.into()));
@@ -123,7 +125,7 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
         assert!(code == 200 && body.contains("\"web\""), "{code} {body}");
         assert_eq!(answer(&cluster, (index, "/api/v1/namespaces/default/services"), &bearer(&token)).0, 403);
         assert_eq!(answer(&cluster, (index, "/apis"), &bearer(&token)).0, 200);
-        // Nobody, and somebody who isn't known.
+        // Anonymous callers and invalid tokens.
         assert_eq!(answer(&cluster, (index, SERVICES), "").0, 401);
         assert_eq!(answer(&cluster, (index, "/version"), "").0, 200);
         for wrong in [&format!("Bearer {GUESSED}"), "Bearer hunter2", "Bearer eyJhbGciOiJub25lIn0.e30."] {
@@ -143,7 +145,7 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
         assert!(said(&refused).contains("the bearer token is not valid"), "{}", said(&refused));
         assert_eq!(answer(&cluster, (index, "/livez"), "Bearer hunter2").0, 200);
     }
-    // A certificate comes first.
+    // A client certificate takes precedence over a token.
     let admin: Value =
         serde_json::from_str(&std::fs::read_to_string(cluster.admin.as_ref().unwrap()).unwrap()).unwrap();
     let decoded = |name: &str| {
@@ -156,7 +158,7 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
         let output = run(command.arg("--cert").arg(&certificate).arg("--key").arg(&key), "");
         assert!(text(&output.stdout).contains("ServiceList"), "{}", said(&output));
     }
-    // It is a user's: no metrics, no node's stream, no member's port, and never in plaintext.
+    // A token gives no access to metrics and is never sent in plaintext. A join token is not a user token.
     let metrics = run(
         Command::new("curl")
             .args(["-sk", "-m", "20", "-H", &format!("Authorization: {}", bearer(&token))])
@@ -169,15 +171,15 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
     let join = crate::common::write(cluster.dir.path(), "join", &cluster.ok(&["token", "create"], ""));
     let mistaken = run(cluster.cli().arg("--token-file").arg(&join).args(["get", "svc"]), "");
     assert!(said(&mistaken).contains("this is no user's token"), "{}", said(&mistaken));
-    // It outlives a leader.
+    // The token survives a leader change.
     let leader = cluster.leader();
     cluster.servers[leader].as_mut().unwrap().kill_9();
     for index in (0..3).filter(|index| *index != leader) {
-        eventually("the next leader", || (answer(&cluster, (index, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+        eventually("the remaining servers accept the token", || (answer(&cluster, (index, SERVICES), &bearer(&token)).0 == 200).then_some(()));
     }
     cluster.start_server(leader);
-    eventually("the old one", || (answer(&cluster, (leader, SERVICES), &bearer(&token)).0 == 200).then_some(()));
-    // Whoever gives the whole token as its id is not repeated either.
+    eventually("the restarted server accepts the token", || (answer(&cluster, (leader, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+    // If the full token is passed as an ID, the error does not echo the secret.
     let whole = cluster.run(&["user", "token", "delete", &token.to_string()], "");
     assert!(said(&whole).contains("no token's id") && !said(&whole).contains(&token.secret), "{}", said(&whole));
     let metrics = run(
@@ -194,7 +196,7 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
     let debug = cluster.dir.path().join("debug.json");
     cluster.ok(&["debug", "--file", debug.to_str().unwrap()], "");
     delete(&cluster, &token);
-    // The audit log says who it was, and how that was known.
+    // The audit log records the caller and the authentication method.
     let logs: String =
         (0..3).map(|index| std::fs::read_to_string(cluster.data_dir(index).join("audit.log")).unwrap()).collect();
     let lines: Vec<Value> = logs.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -209,12 +211,12 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
     assert!(made.iter().any(|line| line["object"] == format!("\"bob\" token {}", token.id)), "{logs}");
     assert_eq!(made[0]["authentication"], "certificate");
     assert!(!about("DeleteUserToken", "user:admin").is_empty(), "{logs}");
-    // And nothing says the token.
+    // No file contains a secret.
     for server in cluster.servers.iter_mut().flatten() {
         server.kill_9();
     }
     let log = std::fs::read_to_string(&cluster.servers[0].as_ref().unwrap().log).unwrap();
-    assert!(log.contains("TRACE") && log.contains("Headers"), "calls are not logged in full");
+    assert!(log.contains("TRACE") && log.contains("Headers"), "trace logging must include request headers");
     let mut looked_at = 0;
     for (path, bytes) in written(cluster.dir.path()) {
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
@@ -233,7 +235,7 @@ fn a_token_is_its_user_on_every_server_and_nobody_finds_it() {
     assert!(debug.exists() && looked_at > 20, "{looked_at}");
 }
 
-/// A stream under way.
+/// A running watch process.
 struct Watch(Process);
 
 impl Watch {
@@ -245,10 +247,10 @@ impl Watch {
         eventually(words, || self.0.output().contains(words).then_some(()));
     }
 
-    /// Its output, once it has ended: within seconds.
+    /// Waits up to 15 s for the process to exit, and returns its output.
     fn end(mut self) -> String {
         let ended = self.0.wait(Duration::from_secs(15));
-        assert!(ended.is_some(), "it goes on: {}", self.0.output());
+        assert!(ended.is_some(), "the watch is still running: {}", self.0.output());
         self.0.output()
     }
 }
@@ -268,14 +270,14 @@ fn watches(cluster: &Cluster, index: usize, token: &UserToken) -> [Watch; 2] {
 }
 
 #[test]
-fn a_revoked_or_expired_token_ends_everywhere() {
+fn revoked_or_expired_token_is_rejected_on_every_server() {
     let cluster = Cluster::start_secure(3, &[]);
     team(&cluster);
     let (token, other) = (create(&cluster, &["bob"]), create(&cluster, &["bob"]));
     let watching: Vec<[Watch; 2]> = (0..3).map(|index| watches(&cluster, index, &token)).collect();
-    let [_goes_on, mut stays] = watches(&cluster, 0, &other);
+    let [_other_https, mut stays] = watches(&cluster, 0, &other);
     delete(&cluster, &token);
-    // At once, on every server.
+    // Revocation takes effect immediately on every server.
     for index in 0..3 {
         assert_eq!(answer(&cluster, (index, SERVICES), &bearer(&token)).0, 401);
         let refused = run(with(&cluster, index, &token).args(["get", "svc", "-n", "team"]), "");
@@ -292,10 +294,10 @@ fn a_revoked_or_expired_token_ends_everywhere() {
         let said = grpc.end();
         assert!(said.contains("the bearer token is not valid"), "{said}");
     }
-    assert!(stays.0.wait(Duration::ZERO).is_none(), "another token of the same user: {}", stays.0.output());
+    assert!(stays.0.wait(Duration::ZERO).is_none(), "a watch with the user's other token must keep running: {}", stays.0.output());
     let gone = cluster.run(&["user", "token", "delete", &token.id], "");
     assert!(!gone.status.success() && said(&gone).contains("not found"), "{}", said(&gone));
-    // One that expires.
+    // Expiry has the same effect.
     let short = create(&cluster, &["bob", "--ttl", "6s"]);
     let watching = watches(&cluster, 1, &short);
     for watch in watching {
@@ -312,16 +314,16 @@ fn a_revoked_or_expired_token_ends_everywhere() {
 }
 
 #[test]
-fn a_server_that_lags_takes_no_revoked_token() {
+fn lagging_server_rejects_revoked_token() {
     let cluster = Cluster::start_secure(3, &[]);
     team(&cluster);
     for _ in 0..5 {
         let token = create(&cluster, &["bob"]);
         let behind = (cluster.leader() + 1) % 3;
-        eventually("it is known", || (answer(&cluster, (behind, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+        eventually("the follower accepts the token", || (answer(&cluster, (behind, SERVICES), &bearer(&token)).0 == 200).then_some(()));
         let server = cluster.servers[behind].as_ref().unwrap();
         server.signal(nix::sys::signal::Signal::SIGSTOP);
-        // On its way before the server hears of anything.
+        // Start the request while the server is paused, so that it arrives before the revocation does.
         let mut asking = curl(&cluster, (behind, SERVICES), &bearer(&token));
         let asking = asking.args(["-w", "\n%{http_code}"]).stdout(Stdio::piped()).spawn().unwrap();
         let others: Vec<String> = (0..3).filter(|index| *index != behind).map(|index| cluster.grpc(index)).collect();
@@ -335,7 +337,7 @@ fn a_server_that_lags_takes_no_revoked_token() {
 }
 
 #[test]
-fn without_a_quorum_no_token_is_taken_and_it_is_said_so() {
+fn token_authentication_is_unavailable_without_quorum() {
     let mut cluster = Cluster::start_secure(3, &[]);
     team(&cluster);
     let token = create(&cluster, &["bob"]);
@@ -347,11 +349,11 @@ fn without_a_quorum_no_token_is_taken_and_it_is_said_so() {
     assert!(code == 503 && body.contains("no quorum"), "{code} {body}");
     assert_eq!(answer(&cluster, (left, SERVICES), "Bearer hunter2").0, 401);
     let status = run(cluster.cli().args(["--server", &cluster.grpc(left), "member", "list"]), "");
-    assert!(status.status.success(), "certificates go on: {}", said(&status));
+    assert!(status.status.success(), "certificates must still work: {}", said(&status));
 }
 
 #[test]
-fn expired_tokens_make_room_whoever_makes_the_next_ones() {
+fn concurrent_token_creation_deletes_expired_tokens() {
     let cluster = Cluster::start_secure(1, &[]);
     let first = create(&cluster, &["bob", "--ttl", "1s"]);
     let many = |count: usize, ttl: &str| {
@@ -372,17 +374,17 @@ fn expired_tokens_make_room_whoever_makes_the_next_ones() {
         let list = cluster.ok(&["user", "token", "list"], "");
         list.lines().skip(1).all(|line| line.contains("<expired>")).then_some(list)
     };
-    let list = eventually("they expire", all_expired);
+    let list = eventually("the user tokens expire", all_expired);
     assert!(list.contains(&first.id) || list.lines().count() > 1, "{list}");
-    // Of those who come at once each tries to delete the same ones.
+    // The concurrent requests all try to delete the same expired tokens.
     many(8, "1h");
     let list = cluster.ok(&["user", "token", "list"], "");
     assert_eq!((list.lines().count(), list.contains("<expired>")), (9, false), "{list}");
-    // Join tokens, too.
+    // The same applies to join tokens.
     for _ in 0..4 {
         cluster.ok(&["token", "create", "--ttl", "1s"], "");
     }
-    eventually("they expire", || {
+    eventually("the join tokens expire", || {
         let list = cluster.ok(&["token", "list"], "");
         list.lines().skip(1).all(|line| line.contains("<expired>")).then_some(())
     });
@@ -397,7 +399,7 @@ fn expired_tokens_make_room_whoever_makes_the_next_ones() {
 }
 
 #[test]
-fn a_backup_has_the_tokens_in_it() {
+fn tokens_survive_backup_and_restore() {
     let mut old = Cluster::start_secure(1, &[]);
     team(&old);
     let token = create(&old, &["bob"]);
@@ -411,7 +413,7 @@ fn a_backup_has_the_tokens_in_it() {
     let restored = run(command.arg(new.data_dir(0)), "");
     assert!(restored.status.success(), "{}", said(&restored));
     new.start_server(0);
-    eventually("the restored cluster", || {
+    eventually("the restored cluster accepts the token", || {
         new.data_dir(0).join("pki/client-ca.pem").exists().then_some(())?;
         let output = run(&mut curl(&new, (0, SERVICES), &bearer(&token)), "");
         text(&output.stdout).contains("\"web\"").then_some(())

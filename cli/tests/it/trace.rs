@@ -1,5 +1,7 @@
-//! `trace`, `dataplane diff`, `why`, `check` and `events` end to end: real servers, a real agent, a real kernel in a network
-//! namespace, real packets. Needs root, nftables, iptables, iproute2 and curl; without them it fails, it never skips.
+//! End-to-end tests of `trace`, `dataplane diff`, `why`, `check` and `events`, with real servers, an agent, and packets
+//! in a network namespace.
+//!
+//! Requires root, nftables, iptables, iproute2 and curl, and fails without them.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, text};
 use nix::sys::signal::Signal;
@@ -12,7 +14,7 @@ fn sh(line: &str) -> Output {
     Command::new(words.next().unwrap()).args(words).output().unwrap_or_else(|error| panic!("{line}: {error}"))
 }
 
-/// `fairlead dev` in a namespace of its own.
+/// A `fairlead dev` instance with its own network namespace.
 struct Dev {
     process: Process,
     dir: tempfile::TempDir,
@@ -21,7 +23,7 @@ struct Dev {
 
 impl Dev {
     fn start(mode: &str) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
+        assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
         let dir = tempfile::tempdir().unwrap();
         let mut command = Command::new(FAIRLEAD);
         command.args(["dev", "--mode", mode, "--data-dir"]).arg(dir.path());
@@ -29,7 +31,7 @@ impl Dev {
             command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
         }
         let process = Process::start(&mut command, dir.path().join("log"));
-        let printed = eventually("a line to paste", || Some(process.output()).filter(|text| text.contains("curl")));
+        let printed = eventually("dev prints its example commands", || Some(process.output()).filter(|text| text.contains("curl")));
         let line = printed.lines().find(|line| line.contains("curl")).unwrap();
         let netns = line.split_whitespace().nth(3).unwrap().to_owned();
         Self { process, dir, netns }
@@ -52,11 +54,12 @@ impl Dev {
 
     fn stop(mut self) {
         self.process.signal(Signal::SIGTERM);
-        assert!(self.process.wait(Duration::from_secs(20)).expect("it ends").success(), "{}", self.process.output());
+        assert!(self.process.wait(Duration::from_secs(20)).expect("the process exits").success(), "{}", self.process.output());
     }
 }
 
-/// What is said of a packet is what becomes of it; after `harm` each verb shows the break.
+/// Checks that `trace` matches what happens to real packets, then runs `break_command` and checks that each diagnostic
+/// command reports the damage.
 fn a_break_shows(mode: &str, harm: &str) -> Dev {
     let dev = Dev::start(mode);
     let inside = |line: &str| sh(&format!("ip netns exec {} {line}", dev.netns));
@@ -79,14 +82,14 @@ fn a_break_shows(mode: &str, harm: &str) -> Dev {
     assert!(dev.ok(&["check"]).ends_with("All is well.\n"));
     assert!(dev.ok(&["why", "echo"]).contains("Next: fairlead trace dev default/echo:80/tcp --node dev\n"));
 
-    // An agent repairs this soon: harm is done again until each verb has met it.
+    // The agent repairs the damage quickly, so repeat it until each command has observed it.
     let meets = |what: &str, met: &dyn Fn() -> bool| {
         eventually(what, || {
             assert!(inside(harm).status.success(), "{harm}");
             met().then_some(())
         });
     };
-    meets("trace shows the break", &|| {
+    meets("trace shows the drift", &|| {
         let way = dev.trace();
         way["agree"] == false
             && way["intent"]["ends"][0]["verdict"] == "reaches"
@@ -96,7 +99,7 @@ fn a_break_shows(mode: &str, harm: &str) -> Dev {
         let output = dev.fairlead(&["dataplane", "diff", "--node", "dev"]);
         output.status.code() == Some(1) && text(&output.stdout).contains("difference") && output.stderr.is_empty()
     });
-    meets("list shows both", &|| dev.ok(&["dataplane", "list"]).contains("(differs)"));
+    meets("list marks the difference", &|| dev.ok(&["dataplane", "list"]).contains("(differs)"));
     meets("check exits with 1", &|| dev.fairlead(&["check"]).status.code() == Some(1));
     meets("why exits with 1", &|| {
         let output = dev.fairlead(&["why", "echo"]);
@@ -106,20 +109,20 @@ fn a_break_shows(mode: &str, harm: &str) -> Dev {
 }
 
 #[test]
-fn a_break_of_nftables_shows_and_its_repair_is_an_event() {
+fn nftables_drift_is_diagnosed_and_repair_emits_event() {
     let dev = a_break_shows("nftables", "nft flush map ip fairlead frontends");
-    let event = eventually("the event", || {
+    let event = eventually("the DriftRepaired event", || {
         let events = dev.ok(&["events", "--for", "node/dev"]);
         events.lines().find(|line| line.contains("DriftRepaired")).map(str::to_owned)
     });
     assert!(event.contains("Node/dev") && event.contains("ip frontends"), "{event}");
-    assert!(dev.ok(&["events"]).contains("DriftRepaired"), "as Kubernetes, in the namespace default");
-    eventually("it is repaired", || dev.fairlead(&["dataplane", "diff"]).status.success().then_some(()));
+    assert!(dev.ok(&["events"]).contains("DriftRepaired"), "node events must be in the default namespace, as in Kubernetes");
+    eventually("the rules are repaired", || dev.fairlead(&["dataplane", "diff"]).status.success().then_some(()));
     dev.stop();
 }
 
 #[test]
-fn a_break_of_iptables_shows() {
+fn iptables_drift_is_diagnosed() {
     a_break_shows("iptables", "iptables -t nat -F KUBE-SERVICES").stop();
 }
 
@@ -140,10 +143,10 @@ impl Drop for Namespace {
     }
 }
 
-/// Whichever server is asked, whichever holds the node's stream.
+/// Diagnostics work through any server, regardless of which one holds the node's stream.
 #[test]
-fn every_server_knows_of_every_node() {
-    assert!(nix::unistd::geteuid().is_root(), "a network namespace needs root: sudo make test");
+fn any_server_can_query_any_node() {
+    assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
     let cluster = Cluster::start(3);
     let Namespace(netns) = &Namespace::make();
     let state = tempfile::tempdir().unwrap();
@@ -165,12 +168,12 @@ fn every_server_knows_of_every_node() {
         Command::new(FAIRLEAD).args(["--insecure", "--server", &cluster.grpc(index)]).args(args).output().unwrap()
     };
     cluster.ok(&["apply", "-f", "-", "--wait=programmed"], &crate::common::service("web"));
-    eventually("the node is there", || {
+    eventually("the node is connected", || {
         asked(0, &["dataplane", "diff", "--node", "node1"]).status.success().then_some(())
     });
     assert!(sh(&format!("ip netns exec {netns} nft flush set ip fairlead cluster-ips")).status.success());
     for index in 0..3 {
-        eventually("the event", || text(&asked(index, &["events"]).stdout).contains("DriftRepaired").then_some(()));
+        eventually("the DriftRepaired event", || text(&asked(index, &["events"]).stdout).contains("DriftRepaired").then_some(()));
         let output = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node1"]);
         assert!(text(&output.stdout).contains("is refused"), "{}{}", text(&output.stdout), text(&output.stderr));
         let unknown = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node7"]);
@@ -182,7 +185,7 @@ fn every_server_knows_of_every_node() {
 
     cancel.cancel();
     runtime.block_on(agent).unwrap().unwrap();
-    let gone = eventually("the stream is gone", || {
+    let gone = eventually("the node is disconnected", || {
         let output = asked(0, &["dataplane", "diff", "--node", "node1"]);
         (!output.status.success()).then(|| text(&output.stderr))
     });

@@ -1,4 +1,4 @@
-//! One trace, from the command line to what the nodes acknowledge, as a collector of the test's own gets it.
+//! Tests OpenTelemetry tracing from the CLI to the nodes' acknowledgements, using an in-process collector.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text, write};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
@@ -11,7 +11,7 @@ use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status};
 
-/// A span, with who made it.
+/// An exported span, with the service and instance that produced it.
 #[derive(Clone, Debug)]
 struct Span {
     name: String,
@@ -23,7 +23,7 @@ struct Span {
     node: String,
 }
 
-/// What was exported.
+/// An OTLP collector that stores the spans it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Span>>>);
 
@@ -60,7 +60,7 @@ impl TraceService for Collector {
 }
 
 impl Collector {
-    /// Starts it; its address ends with the runtime.
+    /// Starts a collector that runs until `runtime` is dropped. Returns it with its URL.
     fn start(runtime: &Runtime) -> (Self, String) {
         let collector = Self::default();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -83,7 +83,7 @@ fn agent(cluster: &Cluster, name: &str, url: &str) -> Process {
     Process::start(command.arg(cluster.dir.path().join(name)), cluster.dir.path().join(format!("{name}.log")))
 }
 
-/// Children of a span that have a name.
+/// Returns the children of `parent` that are called `name`.
 fn children<'a>(spans: &'a [Span], parent: &Span, name: &str) -> Vec<&'a Span> {
     let is_child = |span: &&Span| span.parent == parent.id && span.trace == parent.trace && span.name == name;
     spans.iter().filter(is_child).collect()
@@ -96,7 +96,8 @@ fn only<'a>(spans: &'a [Span], parent: &Span, name: &str) -> Option<&'a Span> {
     }
 }
 
-/// The whole way, if it is all there: who applied, and which nodes acknowledged.
+/// Follows the trace of `fairlead apply`. Returns the servers that applied the write and the nodes that acknowledged
+/// it, or `None` if a required span is missing.
 fn followed(spans: &[Span], (leader, follower): (&str, &str)) -> Option<(BTreeSet<String>, BTreeSet<String>)> {
     let root = spans.iter().find(|span| span.name == "fairlead apply" && span.parent.is_empty())?;
     let rpc = only(spans, root, "fairlead.v1.Objects/Apply")?;
@@ -108,7 +109,7 @@ fn followed(spans: &[Span], (leader, follower): (&str, &str)) -> Option<(BTreeSe
     let mut acknowledged = BTreeSet::new();
     for apply in &applied {
         for delta in children(spans, apply, "sync.delta") {
-            assert_eq!(delta.instance, apply.instance, "a server sends what it applied");
+            assert_eq!(delta.instance, apply.instance, "a delta must be sent by the server that applied the write");
             let program = only(spans, delta, "node.program")?;
             only(spans, program, "node.acknowledge")?;
             assert_eq!((program.service.as_str(), &program.instance), ("fairlead-agent", &delta.node));
@@ -119,14 +120,14 @@ fn followed(spans: &[Span], (leader, follower): (&str, &str)) -> Option<(BTreeSe
 }
 
 #[test]
-fn one_trace_leads_from_the_command_line_through_every_server_to_the_nodes_word() {
+fn trace_spans_cli_servers_and_node_acknowledgements() {
     let runtime = Runtime::new().unwrap();
     let (collector, url) = Collector::start(&runtime);
     let mut cluster = Cluster::prepare(3);
     cluster.flags = vec!["--otlp-endpoint".into(), url.clone()];
     cluster.start_all();
     let _agents = ["node1", "node2"].map(|name| agent(&cluster, name, &url));
-    eventually("both nodes", || {
+    eventually("both nodes are live", || {
         let nodes = cluster.status()["nodes"].as_array()?.clone();
         let serving = |node: &&serde_json::Value| node["live"] == true && node["acknowledged"] != 0;
         (nodes.iter().filter(serving).count() == 2).then_some(())
@@ -141,14 +142,14 @@ fn one_trace_leads_from_the_command_line_through_every_server_to_the_nodes_word(
     let names = (format!("n{}", leader + 1), format!("n{}", follower + 1));
     let everyone = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let expected = (everyone(&["n1", "n2", "n3"]), everyone(&["node1", "node2"]));
-    eventually("a whole trace", || {
+    eventually("a complete trace", || {
         let spans = collector.spans();
         (followed(&spans, (&names.0, &names.1)).as_ref() == Some(&expected)).then_some(())
     });
 }
 
 #[test]
-fn a_collector_that_is_gone_or_wrong_keeps_nobody_from_working() {
+fn bad_collector_does_not_fail_client_commands() {
     let cluster = Cluster::start(1);
     let traced = |url: &str| {
         let mut command = cluster.cli();
@@ -168,14 +169,14 @@ fn a_collector_that_is_gone_or_wrong_keeps_nobody_from_working() {
 }
 
 #[test]
-fn a_collector_that_is_gone_is_logged_once() {
+fn unreachable_collector_is_logged_once() {
     let mut cluster = Cluster::prepare(1);
     cluster.flags = vec!["--otlp-endpoint".into(), "http://127.0.0.1:1".into()];
     cluster.variables = vec![("OTEL_BSP_SCHEDULE_DELAY".into(), "50".into())];
     cluster.start_all();
     for round in 0..5 {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("web{round}")));
-        eventually("it is said", || cluster.servers[0].as_ref()?.output().contains("takes no traces").then_some(()));
+        eventually("the export failure is logged", || cluster.servers[0].as_ref()?.output().contains("takes no traces").then_some(()));
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     let log = cluster.servers[0].as_ref().unwrap().output();

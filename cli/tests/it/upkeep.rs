@@ -1,9 +1,9 @@
-//! What every server does for its own disk: it refuses what would fill it, says so, and keeps backups by the clock.
+//! Tests server maintenance: storage quotas, low-disk alarms, scheduled backups and the debug bundle.
 
 use crate::common::{Cluster, eventually, service, text};
 use std::os::unix::fs::PermissionsExt as _;
 
-/// A service of some 200 KB.
+/// Returns the manifest of a Service of about 200 KB.
 fn large(name: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"Service","metadata":{{"name":"{name}","namespace":"default","annotations":{{"x":"{}"}}}},"spec":{{"ports":[{{"port":80}}]}}}}"#,
@@ -17,7 +17,7 @@ fn alarms(cluster: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn a_full_store_takes_only_deletions_and_has_room_again_after_them() {
+fn exceeded_quota_allows_only_deletes_until_space_is_freed() {
     let mut cluster = Cluster::prepare(3);
     cluster.flags = vec!["--quota-mib".into(), "1".into()];
     cluster.start_all();
@@ -27,28 +27,29 @@ fn a_full_store_takes_only_deletions_and_has_room_again_after_them() {
         let output = cluster.run(&["apply", "-f", "-"], &large(name));
         (!output.status.success()).then(|| text(&output.stderr))
     });
-    let refused = refused.expect("a quota of 1 MiB takes 40 objects of 200 KB");
+    let refused = refused.expect("40 objects of 200 KB exceed a quota of 1 MiB");
     assert!(refused.contains("no room for more") && refused.contains("--quota-mib"), "{refused}");
-    // Members look at different moments: until all have seen the last write, they name different sizes.
-    let said = eventually("one alarm", || Some(alarms(&cluster)).filter(|said| said.len() == 1));
+    // Members check their size at different times. Until all have seen the last write, their alarms report different
+    // sizes.
+    let said = eventually("exactly one alarm", || Some(alarms(&cluster)).filter(|said| said.len() == 1));
     assert!(said[0].contains("only deleting is possible"), "{said:?}");
-    // What is there is served and can be deleted.
+    // Existing objects can still be read and deleted.
     cluster.ok(&["get", "service", "large-0"], "");
-    // All of them: on a busy machine more got in than the quota, before it was noticed.
+    // Delete them all: on a busy machine, writes may overshoot the quota before it is enforced.
     for name in &names {
         cluster.run(&["delete", "service", name], "");
     }
-    eventually("room", || cluster.run(&["apply", "-f", "-"], &service("web")).status.success().then_some(()));
-    eventually("no alarm", || alarms(&cluster).is_empty().then_some(()));
+    eventually("writes succeed again", || cluster.run(&["apply", "-f", "-"], &service("web")).status.success().then_some(()));
+    eventually("the alarm clears", || alarms(&cluster).is_empty().then_some(()));
 }
 
 #[test]
-fn a_disk_that_is_nearly_full_takes_nothing_more_and_says_so() {
+fn low_disk_space_rejects_writes_and_raises_alarm() {
     let mut cluster = Cluster::prepare(1);
     // More than any disk has.
     cluster.flags = vec!["--min-free-mib".into(), (1_u64 << 40).to_string()];
     cluster.start_all();
-    let refused = eventually("a refusal", || {
+    let refused = eventually("a write is rejected", || {
         let output = cluster.run(&["apply", "-f", "-"], &service("web"));
         (!output.status.success()).then(|| text(&output.stderr))
     });
@@ -59,7 +60,7 @@ fn a_disk_that_is_nearly_full_takes_nothing_more_and_says_so() {
 }
 
 #[test]
-fn backups_are_made_by_the_clock_and_the_oldest_go() {
+fn scheduled_backups_are_created_and_pruned() {
     let mut cluster = Cluster::prepare(1);
     let folder = cluster.dir.path().join("backups");
     cluster.flags = ["--backup-dir", folder.to_str().unwrap(), "--backup-every", "1s", "--backup-keep", "2"]
@@ -73,17 +74,17 @@ fn backups_are_made_by_the_clock_and_the_oldest_go() {
         whole
     };
     let mut seen = std::collections::BTreeSet::new();
-    let newest = eventually("four backups of four states", || {
+    let newest = eventually("four distinct backups", || {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("web-{}", seen.len())));
         seen.extend(list());
         std::thread::sleep(std::time::Duration::from_millis(400));
-        assert!(list().len() <= 3, "one more for a moment, before the oldest goes");
+        assert!(list().len() <= 3, "at most one extra backup may exist before the oldest is deleted");
         (seen.len() >= 4).then(|| list().pop().unwrap())
     });
     assert_eq!(std::fs::metadata(&newest).unwrap().permissions().mode() & 0o777, 0o600);
     let said = cluster.ok(&["snapshot", "status", newest.to_str().unwrap()], "");
     assert!(said.contains(" services") && said.contains("state digest"), "{said}");
-    // A folder that can't be written to is said.
+    // An unwritable backup directory raises an alarm.
     std::fs::remove_dir_all(&folder).unwrap();
     std::fs::write(&folder, "in the way").unwrap();
     eventually("an alarm", || {
@@ -91,18 +92,18 @@ fn backups_are_made_by_the_clock_and_the_oldest_go() {
         alarms.iter().any(|alarm| alarm.contains("n1: no backup can be made in")).then_some(())
     });
     std::fs::remove_file(&folder).unwrap();
-    eventually("no alarm", || alarms(&cluster).is_empty().then_some(()));
-    // Flags that say nothing are refused.
+    eventually("the alarm clears", || alarms(&cluster).is_empty().then_some(()));
+    // `--backup-keep` is rejected without `--backup-dir`.
     cluster.flags = vec!["--backup-keep".into(), "3".into()];
     let refused = cluster.server_command(0).output().unwrap();
     assert!(text(&refused.stderr).contains("without --backup-dir"), "{}", text(&refused.stderr));
 }
 
 #[test]
-fn a_debug_file_says_how_every_server_is_and_no_secret() {
+fn debug_bundle_covers_all_servers_without_secrets() {
     let mut cluster = Cluster::start_secure(3, &[]);
-    // Two of them are a cluster already.
-    eventually("all are there", || {
+    // Two servers already form a quorum, so the third may still be starting.
+    eventually("all servers are listening", || {
         let listens = |index| std::net::TcpStream::connect(cluster.grpc(index)).is_ok();
         (0..3).all(listens).then_some(())
     });
@@ -121,7 +122,7 @@ fn a_debug_file_says_how_every_server_is_and_no_secret() {
     assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let written = std::fs::read_to_string(&file).unwrap();
     for hidden in ["PRIVATE KEY", "between-us", &secret] {
-        assert!(!written.contains(hidden), "{hidden} is in it");
+        assert!(!written.contains(hidden), "the bundle contains {hidden}");
     }
     let bundle: serde_json::Value = serde_json::from_str(&written).unwrap();
     let servers = bundle["servers"].as_array().unwrap();
@@ -133,7 +134,7 @@ fn a_debug_file_says_how_every_server_is_and_no_secret() {
             server["metrics"].as_array().unwrap().iter().any(|line| line.as_str().unwrap().starts_with("fairlead_"))
         );
     }
-    // What can't be asked is said, and nothing is written over.
+    // An unreachable server is reported as an error, and an existing file is not overwritten.
     assert!(servers[2]["error"].is_string(), "{}", servers[2]);
     let again = cluster.run(&["debug", "--file", path], "");
     assert!(!again.status.success() && text(&again.stderr).contains("exists"), "{}", text(&again.stderr));

@@ -1,5 +1,5 @@
-//! Workloads of a host from outside: a real server, a real agent, files that come, break and go, an agent that is killed
-//! meanwhile, a unit that is held; and what a node's certificate may write.
+//! End-to-end tests of host workloads with a real server and agent: manifest files that are added, broken and removed,
+//! agent crashes, `agent hold` for systemd units, and what a node's certificate may write.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
-/// One node of a secure cluster of one.
+/// A single node and its single-server TLS cluster.
 struct Host {
     cluster: Cluster,
     token: String,
@@ -54,7 +54,7 @@ impl Host {
         self.agent.as_ref().map(Process::output).unwrap_or_default()
     }
 
-    /// Written whole beside it, and put in its place at once.
+    /// Writes a workload file atomically, by renaming a temporary file.
     fn file(&self, name: &str, text: &str) {
         let aside = self.workloads.join(format!(".{name}"));
         std::fs::write(&aside, text).unwrap();
@@ -95,7 +95,7 @@ impl Host {
         self.cluster.ok(&["get", "endpoints", service, "-o", "json"], "")
     }
 
-    /// What `check` says of this node's workloads, and whether all is well.
+    /// Runs `fairlead check` and returns its output and whether it passed.
     fn check(&self) -> (String, bool) {
         let output = self.cluster.run(&["check"], "");
         (text(&output.stdout), output.status.success())
@@ -103,75 +103,75 @@ impl Host {
 }
 
 #[test]
-fn files_are_pods_and_an_agent_that_was_killed_finds_what_became_of_them() {
+fn workload_files_sync_to_pods_across_agent_crashes() {
     let mut host = Host::start(&["--systemd", "off"]);
     host.cluster.ok(&["apply", "-f", "-"], &service("web"));
     let other = "apiVersion: v1\nkind: Pod\nmetadata: {name: other, annotations: {kubernetes.io/config.source: api}}\n\
                  spec: {nodeName: n1, containers: [{name: c, image: i}]}\n";
     host.cluster.ok(&["apply", "-f", "-"], other);
-    eventually("the agent is there", || host.is_ready("other").then_some(()));
+    eventually("the agent is running", || host.is_ready("other").then_some(()));
     let others = host.uid("other");
 
     host.file("web.yaml", "name: web\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
     let took = host.wait_ready("web-n1");
-    println!("a new file is a ready pod after {took:?}");
-    assert!(took < Duration::from_secs(10), "{took:?}: not by the clock");
-    eventually("an endpoint", || host.endpoints("web").contains("127.0.0.1").then_some(()));
+    println!("a new file became a ready pod after {took:?}");
+    assert!(took < Duration::from_secs(10), "took {took:?}; the file must be noticed before the periodic rescan");
+    eventually("the pod is an endpoint", || host.endpoints("web").contains("127.0.0.1").then_some(()));
     let web = host.uid("web-n1");
 
-    // A label changes the pod; a port makes it another one.
+    // Changing a label updates the pod in place. Changing a port replaces it.
     host.file("web.yaml", "name: web\nlabels: {app: web, v: \"2\"}\nports: [{name: http, port: 8080}]\nterminationGracePeriodSeconds: 1\n");
-    eventually("the label", || (host.pod("web-n1")?["metadata"]["labels"]["v"] == "2").then_some(()));
+    eventually("the label is updated", || (host.pod("web-n1")?["metadata"]["labels"]["v"] == "2").then_some(()));
     assert_eq!(host.uid("web-n1"), web);
-    assert!(host.is_ready("web-n1"), "it stayed what it was");
+    assert!(host.is_ready("web-n1"), "a label change must not reset readiness");
     host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
-    // Between the two there may be none.
-    eventually("another pod", || (host.pod("web-n1")?["metadata"]["uid"] != web.as_str()).then_some(()));
+    // The pod may be briefly absent while it is replaced.
+    eventually("the pod is replaced", || (host.pod("web-n1")?["metadata"]["uid"] != web.as_str()).then_some(()));
     host.wait_ready("web-n1");
 
-    // A broken file: said by `check` and an event, and the pod stays.
+    // A broken file is reported by `check` and in an event, and its pod is left alone.
     assert!(host.check().0.contains("workloads of the host: 1 of file"), "{}", host.check().0);
     let web = host.uid("web-n1");
     host.file("web.yaml", "name: web\nprots: [8080]\n");
-    eventually("check says it", || host.check().0.contains("web.yaml: unknown field").then_some(()));
+    eventually("check reports the broken file", || host.check().0.contains("web.yaml: unknown field").then_some(()));
     assert!(!host.check().1);
-    eventually("an event says it", || {
+    eventually("an event reports the broken file", || {
         let events = host.cluster.ok(&["events", "--for", "node/n1"], "");
         (events.contains("InvalidWorkload") && events.contains("web.yaml")).then_some(())
     });
     assert_eq!(host.uid("web-n1"), web);
 
-    // The agent dies; the file stays broken, another comes, and the agent is back: nothing is known, nothing is deleted.
+    // After an agent crash, a new file is picked up. The broken file's content is unknown, so its pod is not deleted.
     host.agent.as_mut().unwrap().kill_9();
     host.file("db.yaml", "name: db\nports: [5432]\nterminationGracePeriodSeconds: 1\n");
     host.start_agent();
     host.wait_ready("db-n1");
     assert_eq!(host.uid("web-n1"), web, "{}", host.log());
     host.file("web.yaml", "name: web\nports: [{name: http, port: 8081}]\nterminationGracePeriodSeconds: 1\n");
-    eventually("all is well", || host.check().1.then_some(()));
+    eventually("check passes", || host.check().1.then_some(()));
     assert_eq!(host.uid("web-n1"), web, "{}", host.log());
 
-    // It dies once more, and the file goes meanwhile.
+    // A file that is removed while the agent is down has its pod deleted.
     let db = host.uid("db-n1");
     host.agent.as_mut().unwrap().kill_9();
     std::fs::remove_file(host.workloads.join("web.yaml")).unwrap();
     host.start_agent();
     host.wait_gone("web-n1");
-    eventually("no endpoint", || (!host.endpoints("web").contains("127.0.0.1")).then_some(()));
+    eventually("the endpoint is removed", || (!host.endpoints("web").contains("127.0.0.1")).then_some(()));
     host.wait_ready("db-n1");
     assert_eq!((host.uid("db-n1"), host.uid("other")), (db.clone(), others.clone()), "{}", host.log());
 
-    // Without the folder nothing is known, for some minutes.
+    // If the directory disappears, pods are kept for a few minutes.
     std::fs::rename(&host.workloads, host.cluster.dir.path().join("aside")).unwrap();
-    eventually("check says it", || host.check().0.contains("there is no folder").then_some(()));
+    eventually("check reports the missing directory", || host.check().0.contains("there is no folder").then_some(()));
     assert_eq!(host.uid("db-n1"), db);
     std::fs::rename(host.cluster.dir.path().join("aside"), &host.workloads).unwrap();
-    eventually("all is well", || host.check().1.then_some(()));
+    eventually("check passes", || host.check().1.then_some(()));
     assert_eq!((host.uid("db-n1"), host.uid("other")), (db, others), "{}", host.log());
 }
 
 #[test]
-fn a_unit_is_held_until_every_node_knows() {
+fn agent_hold_waits_for_unit_changes_to_propagate() {
     let daemon = Daemon::start();
     let file = crate::common::write(daemon.dir.path(), "web.service", "[Service]\n[X-Fairlead]\nPort=http=8080\n");
     let web = Fact { active: "active".into(), invocation: 1, files: vec![file], user: "www".into() };
@@ -201,9 +201,9 @@ fn a_unit_is_held_until_every_node_knows() {
     change("inactive", 1);
     host.wait_gone("web-n1");
 
-    // It starts: its pod is there, and isn't ready before systemd says that the unit is up.
+    // While the unit is starting, its pod exists but is not ready until systemd reports the unit as active.
     change("activating", 2);
-    eventually("a pod", || host.pod("web-n1"));
+    eventually("the pod exists", || host.pod("web-n1"));
     let mut starts = Process::start(&mut hold("web.service", &["--start"]), host.cluster.dir.path().join("hold.log"));
     assert_eq!(starts.wait(Duration::from_millis(500)), None, "{}", starts.output());
     assert!(!host.is_ready("web-n1"));
@@ -211,7 +211,7 @@ fn a_unit_is_held_until_every_node_knows() {
     assert!(starts.wait(Duration::from_secs(20)).is_some_and(|status| status.success()), "{}", starts.output());
     assert!(host.is_ready("web-n1") && host.uid("web-n1") != first, "{}", host.log());
 
-    // Who is no workload has nothing to wait for, and a start that is asked for in vain ends.
+    // For a unit that is not a workload, `hold` returns immediately and `hold --start` fails.
     assert_eq!(text(&run(&mut hold("other.service", &[]), "").stdout).trim(), "held: 0 pods");
     let unknown = run(&mut hold("other.service", &["--start"]), "");
     assert!(!unknown.status.success() && text(&unknown.stderr).contains("not known as a workload"), "{unknown:?}");
@@ -227,7 +227,7 @@ async fn connect(address: &str, credentials: &Credentials) -> Channel {
     transport.connect(endpoint, SERVER_NAME).await.unwrap()
 }
 
-/// A pod that stands for something on a node's host.
+/// Returns a Pod that represents a workload on `node`, modified by `change`.
 fn workload(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
     let marks = [(SOURCE, "file"), (ORIGIN, "web.yaml"), (HASH, "1-1"), (MIRROR, "1")];
     let metadata = ObjectMeta {
@@ -244,7 +244,7 @@ fn workload(name: &str, node: &str, change: impl FnOnce(&mut Pod)) -> Pod {
 }
 
 #[test]
-fn a_node_writes_workloads_of_its_own_and_nothing_else() {
+fn node_can_write_only_its_own_workloads() {
     let cluster = Cluster::start_secure(1, &[]);
     let joins: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
     let address = cluster.grpc(0);
@@ -278,18 +278,18 @@ fn a_node_writes_workloads_of_its_own_and_nothing_else() {
         };
 
         for (what, pod) in [
-            ("another node's", workload("db-n2", "n2", |_| {})),
-            ("nobody's", workload("db-n1", "", |_| {})),
-            ("another name", workload("db", "n1", |_| {})),
-            ("without marks", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear())),
+            ("pod on another node", workload("db-n2", "n2", |_| {})),
+            ("pod without a node", workload("db-n1", "", |_| {})),
+            ("name without the node suffix", workload("db", "n1", |_| {})),
+            ("pod without workload annotations", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear())),
             ("finalizers", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().finalizers.push("a/b".into()))),
         ] {
             assert_eq!(code(n1.write_pod(write(pod, "")).await), Code::PermissionDenied, "{what}");
         }
-        // In another's name, whatever the pod says.
+        // A node cannot write on behalf of another node, regardless of the pod's content.
         let forged = WritePodRequest { node: "n1".into(), ..write(workload("db-n1", "n1", |_| {}), "") };
         assert_eq!(code(n2.write_pod(forged).await), Code::PermissionDenied);
-        // What users made is not its own, though it is bound to it.
+        // A node does not own user-created pods, even those bound to it.
         assert_eq!(code(n1.delete_pod(delete("web-n1", &uid("web-n1"))).await), Code::PermissionDenied);
         assert_eq!(code(n1.write_pod(write(workload("web-n1", "n1", |_| {}), "")).await), Code::AlreadyExists);
         let taken = write(workload("web-n1", "n1", |_| {}), &uid("web-n1"));
@@ -303,7 +303,7 @@ fn a_node_writes_workloads_of_its_own_and_nothing_else() {
         assert_eq!(code(n1.write_pod(write(labelled, &db)).await), Code::Ok);
         assert_eq!(uid("db-n1"), db);
         let moved = workload("db-n1", "n1", |pod| pod.spec.as_mut().unwrap().host_network = true);
-        assert_eq!(code(n1.write_pod(write(moved, &db)).await), Code::InvalidArgument, "a spec stays what it is");
+        assert_eq!(code(n1.write_pod(write(moved, &db)).await), Code::InvalidArgument, "the spec is immutable");
         assert_eq!(code(n1.write_pod(write(workload("db-n1", "n1", |_| {}), "other")).await), Code::Aborted);
         assert_eq!(code(n1.delete_pod(delete("db-n1", "other")).await), Code::Aborted);
         assert_eq!(
@@ -313,7 +313,7 @@ fn a_node_writes_workloads_of_its_own_and_nothing_else() {
         assert_eq!(code(n1.delete_pod(delete("db-n1", &db)).await), Code::Ok);
         assert_eq!(code(n1.delete_pod(delete("db-n1", &db)).await), Code::NotFound);
 
-        // The same event told again happened again: one object, told twice.
+        // Reporting the same event twice records two events.
         let tell =
             |node: &str| TellRequest { node: node.into(), reason: "X".into(), message: "m".into(), warning: true };
         assert_eq!(code(n2.tell(tell("n1")).await), Code::PermissionDenied);

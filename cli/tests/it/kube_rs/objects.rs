@@ -1,4 +1,4 @@
-//! Objects: made, read, replaced, patched, applied, deleted.
+//! Checks creating, reading, replacing, patching, applying and deleting objects.
 
 use super::{TEAM, as_manager, object, pod, refused, says, service, until};
 use crate::conformance::Found;
@@ -21,7 +21,7 @@ fn version(service: &Service) -> String {
     service.resource_version().unwrap()
 }
 
-/// Code, reason, and what it is about.
+/// Returns a status's code, reason and object name.
 fn about(status: &Status) -> (u16, &str, &str) {
     let name = status.details.as_ref().map(|details| details.name.as_str()).unwrap_or_default();
     (status.code, status.reason.as_str(), name)
@@ -31,7 +31,7 @@ pub async fn creation(client: &Client, found: &mut Found) {
     let services = services(client);
     let dry = PostParams { dry_run: true, ..PostParams::default() };
     assert_eq!(services.create(&dry, &service("web", "web", 80)).await.unwrap().name_any(), "web");
-    assert_eq!(services.get_opt("web").await.unwrap(), None, "a dry run keeps nothing");
+    assert_eq!(services.get_opt("web").await.unwrap(), None, "a dry run must not store anything");
     found.works("--dry-run=server");
     let made = services.create(&as_manager("tester"), &service("web", "web", 80)).await.unwrap();
     let (metadata, spec) = (&made.metadata, made.spec.as_ref().unwrap());
@@ -39,7 +39,7 @@ pub async fn creation(client: &Client, found: &mut Found) {
     let managers = metadata.managed_fields.as_ref().unwrap();
     let manager = (managers[0].manager.as_deref(), managers[0].operation.as_deref());
     assert_eq!((managers.len(), manager), (1, (Some("tester"), Some("Update"))));
-    // What the API reference says of fields that are left out.
+    // Omitted fields get the defaults from the API reference.
     assert_eq!((spec.type_.as_deref(), spec.session_affinity.as_deref()), (Some("ClusterIP"), Some("None")));
     assert_eq!(spec.internal_traffic_policy.as_deref(), Some("Cluster"));
     assert_eq!(
@@ -51,7 +51,7 @@ pub async fn creation(client: &Client, found: &mut Found) {
     let port = &spec.ports.as_ref().unwrap()[0];
     assert_eq!(port.protocol.as_deref(), Some("TCP"));
     assert_eq!(port.target_port, Some(k8s_openapi::apimachinery::pkg::util::intstr::IntOrString::Int(80)));
-    // A second of that name; values that can't be; a namespace that isn't there.
+    // Reject a duplicate name, an invalid value and a missing namespace.
     let twice = refused(services.create(&PostParams::default(), &service("web", "web", 80)).await);
     assert_eq!(about(&twice), (409, "AlreadyExists", "web"));
     let mut wrong = service("wrong", "web", 80);
@@ -102,7 +102,7 @@ pub async fn reading(client: &Client, found: &mut Found) {
     let unknown = refused(services.list(&ListParams::default().fields("spec.color=red")).await);
     assert_eq!((unknown.code, unknown.reason.as_str()), (400, "BadRequest"));
     found.works("get -l");
-    // Pages of one revision, whatever is written in between.
+    // All pages reflect the same revision, despite the deletion in between.
     let first = services.list(&ListParams::default().labels("app=letters").limit(2)).await.unwrap();
     assert_eq!(names(&first), ["a", "b"]);
     services.delete("c", &DeleteParams::default()).await.unwrap();
@@ -124,13 +124,13 @@ pub async fn replacement(client: &Client, found: &mut Found) {
     new.labels_mut().insert("tier".into(), "front".into());
     let replaced = services.replace("web", &PostParams::default(), &new).await.unwrap();
     assert!(version(&replaced) != version(&old) && replaced.labels()["tier"] == "front");
-    // Optimistic concurrency: what was read before that is of no use any more.
+    // Optimistic concurrency: a replace based on an older version conflicts.
     let late = refused(services.replace("web", &PostParams::default(), &old).await);
     assert_eq!(about(&late), (409, "Conflict", "web"));
-    // A write that changes nothing is none.
+    // A no-op write creates no new revision.
     let same = services.replace("web", &PostParams::default(), &replaced).await.unwrap();
     assert_eq!(version(&same), version(&replaced));
-    // What the servers gave is kept where it isn't named.
+    // The allocated ClusterIP is preserved if the new object omits it.
     let mut bare = service("web", "web", 81);
     bare.metadata.resource_version = replaced.resource_version();
     let kept = services.replace("web", &PostParams::default(), &bare).await.unwrap();
@@ -142,11 +142,11 @@ pub async fn replacement(client: &Client, found: &mut Found) {
     let status = refused(services.replace("web", &PostParams::default(), &moved).await);
     assert_eq!(about(&status), (422, "Invalid", "web"));
     says(&status, &["may not change once set"]);
-    // Read, change, write, as controllers do it.
+    // Read-modify-write, as controllers do.
     let mut entry = services.entry("web").await.unwrap().and_modify(|web| {
         web.annotations_mut().insert("by".into(), "entry".into());
     });
-    let kube::api::entry::Entry::Occupied(entry) = &mut entry else { panic!("it is there") };
+    let kube::api::entry::Entry::Occupied(entry) = &mut entry else { panic!("the Service must exist") };
     entry.commit(&PostParams::default()).await.unwrap();
     assert_eq!(services.get("web").await.unwrap().annotations()["by"], "entry");
     found.works("replace");
@@ -161,11 +161,11 @@ pub async fn patches(client: &Client, found: &mut Found) {
     let web = services.patch("web", &params, &Patch::Merge(&merge)).await.unwrap();
     assert_eq!((web.annotations().get("by"), port(&web, "http")), (None, Some(82)));
     let same = services.patch("web", &params, &Patch::Merge(&merge)).await.unwrap();
-    assert_eq!(version(&same), version(&web), "no change, no revision");
+    assert_eq!(version(&same), version(&web), "a no-op patch must not create a revision");
     let stale = json!({"metadata": {"resourceVersion": "1", "labels": {"a": "b"}}});
     assert_eq!(refused(services.patch("web", &params, &Patch::Merge(&stale)).await).code, 409);
     found.works("patch --type=merge");
-    // Strategic: the list of ports has the key `port`; directives delete.
+    // Strategic merge: ports are merged by their `port` key, and `$patch: delete` removes one.
     let strategic = json!({"spec": {"ports": [{"name": "metrics", "port": 9090, "targetPort": 9090}]}});
     let web = services.patch("web", &params, &Patch::Strategic(&strategic)).await.unwrap();
     assert_eq!((port(&web, "http"), port(&web, "metrics")), (Some(82), Some(9090)));
@@ -173,7 +173,7 @@ pub async fn patches(client: &Client, found: &mut Found) {
     let web = services.patch("web", &params, &Patch::Strategic(&strategic)).await.unwrap();
     assert_eq!((port(&web, "http"), port(&web, "metrics")), (Some(82), None));
     found.works("patch");
-    // RFC 6902: all operations or none; a test that fails is refused.
+    // RFC 6902: operations apply atomically, and a failed `test` rejects the patch.
     let operations = |test: &str| -> Patch<()> {
         Patch::Json(object(json!([
             {"op": "test", "path": "/metadata/annotations/to", "value": test},
@@ -188,7 +188,7 @@ pub async fn patches(client: &Client, found: &mut Found) {
     assert_eq!((port(&web, "http"), web.annotations().get("to")), (Some(83), None));
     assert_eq!(web.annotations()["a/b"], "escaped");
     found.works("patch --type=json");
-    // A status has a path of its own: the rest counts for nothing there, and it for nothing elsewhere.
+    // The status subresource ignores changes to the spec, and the main resource ignores changes to the status.
     let status = json!({"spec": {"type": "NodePort"}, "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}});
     let typed = json!({"spec": {"type": "LoadBalancer"}});
     services.patch("web", &params, &Patch::Merge(&typed)).await.unwrap();
@@ -217,8 +217,9 @@ pub async fn application(client: &Client, found: &mut Found) {
     let one = PatchParams::apply("one");
     let first = services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await.unwrap();
     let again = services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await.unwrap();
-    assert_eq!(version(&again), version(&first), "the same again changes nothing");
-    // Somebody else wants another value: refused with the field and its owner, unless it is forced; then it is theirs.
+    assert_eq!(version(&again), version(&first), "an identical apply must not create a revision");
+    // Another manager's different value conflicts, and the error names the field and its owner. Forcing the apply
+    // transfers ownership.
     let label =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "applied", "labels": {"tier": "back"}}});
     let two = PatchParams::apply("two");
@@ -231,7 +232,7 @@ pub async fn application(client: &Client, found: &mut Found) {
     assert_eq!(forced.labels()["tier"], "back");
     let status = refused(services.patch("applied", &one, &Patch::Apply(config(Some("front"), 8080))).await);
     assert!(status.details.unwrap().causes[0].message.contains("\"two\""));
-    // Who applies less gives up the rest: it goes if it was nobody else's, and stays if it was.
+    // Omitting a field gives up its ownership. The field is removed unless another manager owns it.
     let third = services.patch("applied", &one, &Patch::Apply(config(None, 8080))).await.unwrap();
     assert_eq!(third.labels()["tier"], "back");
     let nothing = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "applied"}});
@@ -239,16 +240,17 @@ pub async fn application(client: &Client, found: &mut Found) {
     assert_eq!(fourth.labels().get("tier"), None);
     let managers = |service: &Service| {
         let all = service.metadata.managed_fields.iter().flatten();
-        all.filter_map(|one| Some((one.manager.clone()?, one.operation.clone()?))).collect::<Vec<_>>()
+        all.filter_map(|entry| Some((entry.manager.clone()?, entry.operation.clone()?))).collect::<Vec<_>>()
     };
     assert!(managers(&fourth).contains(&("one".into(), "Apply".into())), "{:?}", managers(&fourth));
-    // An update by hand owns what it changes, and conflicts with who applied it, in the version that it wrote.
+    // A plain update takes ownership of the fields that it changes. A later apply conflicts with it, and the error
+    // names the update's API version.
     let hand = json!({"spec": {"ports": [{"port": 80, "protocol": "TCP", "targetPort": 9090}]}});
     let by_hand = PatchParams { field_manager: Some("hand".into()), ..PatchParams::default() };
     services.patch("applied", &by_hand, &Patch::Merge(&hand)).await.unwrap();
     let status = refused(services.patch("applied", &one, &Patch::Apply(config(None, 8080))).await);
     says(&status, &["conflict with \"hand\" using v1", ".spec.ports[port=80,protocol=\"TCP\"].targetPort"]);
-    // Without a name nobody applies; a field that doesn't exist is refused.
+    // An apply without a field manager, or with an unknown field, is rejected.
     let status = refused(services.patch("applied", &PatchParams::default(), &Patch::Apply(config(None, 8080))).await);
     assert_eq!(status.code, 422, "{status:?}");
     let mut typo = config(None, 8080);
@@ -266,9 +268,9 @@ pub async fn deletion(client: &Client, found: &mut Found) {
     let web = services.get("web").await.unwrap();
     assert_eq!(about(&refused(services.delete("web", &uid("another")).await)).0, 409);
     let gone = services.delete("web", &uid(&web.uid().unwrap())).await.unwrap();
-    assert_eq!(gone.left().expect("the object as it was last").uid(), web.uid());
+    assert_eq!(gone.left().expect("the response holds the deleted object").uid(), web.uid());
     assert_eq!(about(&refused(services.delete("web", &DeleteParams::default()).await)), (404, "NotFound", "web"));
-    // A finalizer holds an object until it is taken away.
+    // A finalizer blocks deletion until it is removed.
     let mut held = service("held", "held", 80);
     held.metadata.finalizers = Some(vec!["example.com/hold".into()]);
     services.create(&PostParams::default(), &held).await.unwrap();
@@ -281,7 +283,7 @@ pub async fn deletion(client: &Client, found: &mut Found) {
     let params = DeleteParams::default();
     let waited = kube::runtime::wait::delete::delete_and_finalize(services.clone(), "applied", &params);
     waited.await.unwrap();
-    // All that are selected, and no others.
+    // Deleting a collection removes only the selected objects.
     services.delete_collection(&DeleteParams::default(), &ListParams::default().labels("made=gen")).await.unwrap();
     let left: Vec<_> = services.list(&ListParams::default()).await.unwrap().iter().map(|one| one.name_any()).collect();
     assert_eq!(left, ["a", "b"]);
@@ -289,7 +291,7 @@ pub async fn deletion(client: &Client, found: &mut Found) {
     pods.create(&PostParams::default(), &pod("brief", "brief", "10.1.0.9")).await.unwrap();
     pods.delete("brief", &DeleteParams::default().grace_period(0)).await.unwrap();
     assert_eq!(pods.get_opt("brief").await.unwrap(), None);
-    // A namespace goes with what is in it.
+    // Deleting a namespace deletes its contents.
     let namespaces: Api<Namespace> = Api::all(client.clone());
     namespaces.create(&PostParams::default(), &object(json!({"metadata": {"name": "brief"}}))).await.unwrap();
     let inside: Api<Service> = Api::namespaced(client.clone(), "brief");

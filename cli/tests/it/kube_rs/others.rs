@@ -1,4 +1,4 @@
-//! Discovery, events, leases, reviews, nodes, waiting.
+//! Checks discovery, events, leases, access reviews, nodes and waiting for conditions.
 
 use super::{TEAM, object, pod, refused, service, until};
 use crate::conformance::Found;
@@ -21,7 +21,7 @@ pub async fn discovery(client: &Client, found: &mut Found) {
     assert_eq!(version.major, "1");
     assert!(version.git_version.starts_with("v1."), "{version:?}");
     found.works("version");
-    // Document by document, and all in one (KEP-3352).
+    // Test both per-group discovery and aggregated discovery (KEP-3352).
     for aggregated in [false, true] {
         let asked = Discovery::new(client.clone());
         let all = if aggregated { asked.run_aggregated().await.unwrap() } else { asked.run().await.unwrap() };
@@ -37,9 +37,9 @@ pub async fn discovery(client: &Client, found: &mut Found) {
         assert!(core.recommended_kind("Node").unwrap().1.scope == Scope::Cluster);
         let slices = all.get("discovery.k8s.io").unwrap().recommended_kind("EndpointSlice").unwrap().1;
         assert!(slices.supports_operation(verbs::LIST) && slices.supports_operation(verbs::WATCH));
-        assert!(!all.has_group("apps"), "what isn't served isn't told of");
+        assert!(!all.has_group("apps"), "groups that are not served must not be advertised");
     }
-    // A client that has no types.
+    // A dynamic client, without static types.
     let (resource, _) = pinned_kind(client, &GroupVersionKind::gvk("", "v1", "Namespace")).await.unwrap();
     let namespaces: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
     let names: Vec<_> =
@@ -60,10 +60,10 @@ pub async fn events(client: &Client, found: &mut Found) {
         "firstTimestamp": "2027-01-15T08:00:00Z", "lastTimestamp": "2027-01-15T08:00:00Z",
     }));
     events.create(&PostParams::default(), &told).await.unwrap();
-    // As `kubectl describe` asks.
+    // Use the same field selector as `kubectl describe`.
     let of = format!("involvedObject.name=a,involvedObject.kind=Service,involvedObject.uid={}", web.uid().unwrap());
     let listed = events.list(&ListParams::default().fields(&of)).await.unwrap();
-    let own = listed.iter().find(|event| event.reason.as_deref() == Some("Tried")).expect("what was told");
+    let own = listed.iter().find(|event| event.reason.as_deref() == Some("Tried")).expect("the client's event is listed");
     assert_eq!((own.message.as_deref(), own.count), (Some("tried once"), Some(1)));
     let again = json!({"count": 2, "lastTimestamp": "2027-01-15T08:01:00Z"});
     let again = events.patch("a.17", &PatchParams::default(), &Patch::Strategic(again)).await.unwrap();
@@ -71,7 +71,7 @@ pub async fn events(client: &Client, found: &mut Found) {
     events.delete("a.17", &DeleteParams::default()).await.unwrap();
     assert_eq!(events.get_opt("a.17").await.unwrap(), None);
     found.works("events");
-    let servers = listed.iter().find(|event| event.reason.as_deref() == Some("Created")).expect("the servers' own");
+    let servers = listed.iter().find(|event| event.reason.as_deref() == Some("Created")).expect("the server's event is listed");
     let source = servers.source.as_ref().and_then(|source| source.component.as_deref());
     assert_eq!(source, Some("fairlead-server"));
     found.differs("events", "what was created has an event that says so.");
@@ -101,7 +101,7 @@ pub async fn leases(client: &Client, found: &mut Found) {
     };
     let first = until("the node's lease", renewed).await;
     assert!(first.duration_until(Timestamp::now()).as_secs() < 40, "{first}");
-    until("it is renewed", || async { renewed().await.filter(|later| *later > first) }).await;
+    until("the lease is renewed", || async { renewed().await.filter(|later| *later > first) }).await;
     let listed = leases.list(&ListParams::default()).await.unwrap();
     assert_eq!(listed.iter().map(|one| one.name_any()).collect::<Vec<_>>(), ["a1"]);
     found.works("leases");
@@ -116,7 +116,7 @@ pub async fn reviews((admin, bob): (&Client, &Client), found: &mut Found) {
         let attributes = json!({"verb": verb, "resource": "services", "namespace": namespace});
         let asked = object(json!({"spec": {"resourceAttributes": attributes}}));
         let status = reviews.create(&PostParams::default(), &asked).await.unwrap().status.unwrap();
-        assert!(status.allowed || status.reason.is_some(), "who may not is told why");
+        assert!(status.allowed || status.reason.is_some(), "a denial must have a reason");
         status.allowed
     };
     for (verb, namespace, admins, bobs) in [
@@ -138,7 +138,7 @@ pub async fn reviews((admin, bob): (&Client, &Client), found: &mut Found) {
     let who: Api<SelfSubjectReview> = Api::all(bob.clone());
     let who = who.create(&PostParams::default(), &object(json!({}))).await.unwrap();
     assert_eq!(who.status.unwrap().user_info.unwrap().username.as_deref(), Some("bob"));
-    // And so it is.
+    // Actual requests agree with the reviews.
     let services: Api<Service> = Api::namespaced(bob.clone(), TEAM);
     assert!(services.list(&ListParams::default()).await.is_ok());
     let status = refused(services.create(&PostParams::default(), &service("bobs", "bob", 80)).await);
@@ -151,7 +151,7 @@ pub async fn reviews((admin, bob): (&Client, &Client), found: &mut Found) {
 pub async fn nodes(client: &Client, found: &mut Found) {
     let nodes: Api<Node> = Api::all(client.clone());
     let closed = |node: &Node| node.spec.as_ref().and_then(|spec| spec.unschedulable).unwrap_or_default();
-    until("the node", || async { nodes.get_opt("a1").await.unwrap() }).await;
+    until("the node is registered", || async { nodes.get_opt("a1").await.unwrap() }).await;
     assert!(closed(&nodes.cordon("a1").await.unwrap()));
     assert!(!closed(&nodes.uncordon("a1").await.unwrap()));
     found.works("cordon");
@@ -163,7 +163,7 @@ pub async fn nodes(client: &Client, found: &mut Found) {
 
 pub async fn waiting(client: &Client, found: &mut Found) {
     let pods: Api<Pod> = Api::namespaced(client.clone(), TEAM);
-    // Both begin before there is anything.
+    // Both waits start before the pod exists.
     let begun = |condition: &'static str| {
         let pods = pods.clone();
         tokio::spawn(async move {
@@ -177,12 +177,12 @@ pub async fn waiting(client: &Client, found: &mut Found) {
     let mut late = pod("late", "late", "10.1.0.8");
     let unready: Value = json!([{"type": "Ready", "status": "False"}]);
     late.status.as_mut().unwrap().conditions = Some(object(unready));
-    // Where no agent tells of it.
+    // Bind it to a node without an agent, so that nothing overwrites its status.
     late.spec.as_mut().unwrap().node_name = Some("elsewhere".into());
     let uid = pods.create(&PostParams::default(), &late).await.unwrap().uid().unwrap();
     assert_eq!(running.await.unwrap().unwrap().unwrap().name_any(), "late");
     if ready.is_finished() {
-        panic!("it waits for a pod that isn't ready, and ended: {:?}", ready.await);
+        panic!("the wait ended although the pod is not ready: {:?}", ready.await);
     }
     let status = json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
     pods.patch_status("late", &PatchParams::default(), &Patch::Strategic(status)).await.unwrap();

@@ -1,4 +1,5 @@
-//! Watches: stores that equal lists, slices as kube-proxy follows them, restarts, and a past that is gone.
+//! Checks watches: reflector stores match lists, slices can be followed as kube-proxy does, and watchers survive
+//! restarts and compaction.
 
 use super::{TEAM, object, pod, service, until};
 use crate::common::Cluster;
@@ -18,7 +19,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// A watcher that runs, what it was told, and the store that it keeps.
+/// A running watcher with its reflector store and a log of the events that it received.
 struct Follower<K: Resource<DynamicType = ()> + 'static> {
     store: Store<K>,
     told: Arc<Mutex<Vec<String>>>,
@@ -38,7 +39,7 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
                         Ok(event) => event.to_string(),
                         Err(watcher::Error::WatchError(status)) => format!("{} {}", status.code, status.reason),
                         Err(error) => {
-                            // Its pause: the server is away.
+                            // Back off while the server is down.
                             tokio::time::sleep(Duration::from_millis(50)).await;
                             format!("error: {error}")
                         }
@@ -50,12 +51,12 @@ impl<K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + S
         Self { store, told, task }
     }
 
-    /// What it was told after the first so many.
+    /// Returns the logged events, skipping the first `offset`.
     fn told(&self, after: usize) -> Vec<String> {
         self.told.lock().unwrap()[after..].to_vec()
     }
 
-    /// Names and revisions of its store.
+    /// Returns the resource version of each object in the store, by name.
     fn state(&self) -> BTreeMap<String, String> {
         self.store.state().iter().map(|one| (one.name_any(), one.resource_version().unwrap())).collect()
     }
@@ -67,13 +68,13 @@ impl<K: Resource<DynamicType = ()> + 'static> Drop for Follower<K> {
     }
 }
 
-/// Names and revisions of a list.
+/// Lists the Services that match `labels` and returns their resource versions by name.
 async fn listed(api: &Api<Service>, labels: &str) -> BTreeMap<String, String> {
     let list = api.list(&ListParams::default().labels(labels)).await.unwrap();
     list.iter().map(|one| (one.name_any(), one.resource_version().unwrap())).collect()
 }
 
-/// Every follower's store is what a list shows.
+/// Waits until every reflector's store equals a fresh list.
 async fn equal(what: &str, api: &Api<Service>, followers: &[&Follower<Service>]) {
     until(what, || async {
         let list = listed(api, "app=churn").await;
@@ -82,7 +83,7 @@ async fn equal(what: &str, api: &Api<Service>, followers: &[&Follower<Service>])
     .await;
 }
 
-/// Writes that create, change, take out of the selection and delete.
+/// Creates, updates and deletes Services, and moves them in and out of the label selector.
 async fn churn(api: Api<Service>, writer: usize) {
     let params = PatchParams::default();
     for round in 0..12 {
@@ -105,12 +106,12 @@ pub async fn stores(client: &Client, cluster: &mut Cluster, found: &mut Found) {
     for number in 0..5 {
         api.create(&PostParams::default(), &service(&format!("first-{number}"), "churn", 80)).await.unwrap();
     }
-    // Lists in pages and then watches; lists by a watch (KEP-3157).
+    // One reflector uses a paginated list and then a watch. The other uses a streaming list (KEP-3157).
     let paged = Follower::start(api.clone(), config.clone().page_size(2));
     let streamed = Follower::start(api.clone(), config.clone().streaming_lists());
     let both = [&paged, &streamed];
     for follower in both {
-        until("the first state", || async { follower.told(0).contains(&"InitDone".to_owned()).then_some(()) }).await;
+        until("the initial sync completes", || async { follower.told(0).contains(&"InitDone".to_owned()).then_some(()) }).await;
         let told = follower.told(0);
         let first = told.iter().filter(|said| said.starts_with("InitApply")).count();
         assert_eq!((told[0].as_str(), first), ("Init", 5), "{told:?}");
@@ -120,9 +121,9 @@ pub async fn stores(client: &Client, cluster: &mut Cluster, found: &mut Found) {
     for writer in writers {
         writer.await.unwrap();
     }
-    equal("stores that equal a list", &api, &both).await;
+    equal("the stores match a list", &api, &both).await;
     let anew = both.map(|follower| follower.told(1).iter().filter(|said| *said == "Init").count());
-    assert_eq!(anew, [0, 0], "nobody had to begin anew");
+    assert_eq!(anew, [0, 0], "no reflector may have relisted");
     found.works("get -w");
     resumed(&api, cluster, &both).await;
     found.works("resume");
@@ -130,15 +131,15 @@ pub async fn stores(client: &Client, cluster: &mut Cluster, found: &mut Found) {
     found.works("relist");
 }
 
-/// The server dies and comes back: watchers go on after what they saw last, and miss nothing.
+/// After a server crash, watchers resume from their last revision and miss nothing.
 async fn resumed(api: &Api<Service>, cluster: &mut Cluster, followers: &[&Follower<Service>]) {
     let marks: Vec<_> = followers.iter().map(|follower| follower.told(0).len()).collect();
     cluster.servers[0].as_mut().unwrap().kill_9();
     cluster.start_server(0);
     cluster.wait_ready();
     let after = service("after-restart", "churn", 80);
-    until("a write", || async { api.create(&PostParams::default(), &after).await.ok() }).await;
-    equal("stores after a restart", api, followers).await;
+    until("a write succeeds", || async { api.create(&PostParams::default(), &after).await.ok() }).await;
+    equal("the stores match after a restart", api, followers).await;
     for (follower, mark) in followers.iter().zip(marks) {
         let told = follower.told(mark);
         let anew = told.iter().any(|said| said.starts_with("Init") || said.starts_with("410"));
@@ -147,27 +148,27 @@ async fn resumed(api: &Api<Service>, cluster: &mut Cluster, followers: &[&Follow
     }
 }
 
-/// What a watcher saw last is forgotten, and not all of it was kept: it is told so, and begins anew from what is there.
+/// After a restore from an older backup, a watcher's last revision is compacted. It gets 410 Expired and relists.
 async fn relisted(api: &Api<Service>, cluster: &mut Cluster, followers: &[&Follower<Service>]) {
     let backup = cluster.backup();
     api.create(&PostParams::default(), &service("unsaved", "churn", 80)).await.unwrap();
-    equal("stores before", api, followers).await;
+    equal("the stores match before the restore", api, followers).await;
     let marks: Vec<_> = followers.iter().map(|follower| follower.told(0).len()).collect();
     cluster.restore(&backup);
     for (follower, mark) in followers.iter().zip(marks) {
-        until("it begins anew", || async { follower.told(mark).contains(&"InitDone".to_owned()).then_some(()) }).await;
+        until("the reflector relists", || async { follower.told(mark).contains(&"InitDone".to_owned()).then_some(()) }).await;
         let told = follower.told(mark);
         assert!(told.contains(&"410 Expired".to_owned()), "{told:?}");
     }
     let list = listed(api, "app=churn").await;
     assert!(list.contains_key("after-restart") && !list.contains_key("unsaved"));
-    equal("stores after their past was gone", api, followers).await;
+    equal("the stores match after the restore", api, followers).await;
     api.create(&PostParams::default(), &service("goes-on", "churn", 80)).await.unwrap();
-    equal("stores that go on", api, followers).await;
+    equal("the stores follow new writes", api, followers).await;
 }
 
-/// What kube-proxy makes of slices: by service and port, who takes traffic there. Its ready endpoints are those whose condition
-/// is true or not said.
+/// Derives each Service port's backends from the slices, as kube-proxy does. An endpoint is ready unless its condition
+/// is `false`.
 fn backends(store: &Store<EndpointSlice>) -> BTreeMap<String, BTreeSet<String>> {
     let mut all = BTreeMap::<String, BTreeSet<String>>::new();
     for slice in store.state() {
@@ -192,12 +193,12 @@ fn backends(store: &Store<EndpointSlice>) -> BTreeMap<String, BTreeSet<String>> 
 pub async fn slices(client: &Client, found: &mut Found) {
     let (services, pods): (Api<Service>, Api<Pod>) =
         (Api::namespaced(client.clone(), TEAM), Api::namespaced(client.clone(), TEAM));
-    // Its selector (kubernetes/cmd/kube-proxy): neither headless ones, nor those that another proxy serves.
+    // kube-proxy's selector (kubernetes/cmd/kube-proxy) excludes headless Services and those handled by another proxy.
     let selector = "!service.kubernetes.io/headless,!service.kubernetes.io/service-proxy-name";
     let config = watcher::Config::default().labels(selector).streaming_lists();
     let team = Api::<EndpointSlice>::namespaced(client.clone(), TEAM);
     let followed = Follower::start(team.clone(), config);
-    let wanted = async |what: &str, wanted: Value| {
+    let expect_backends = async |what: &str, wanted: Value| {
         let wanted: BTreeMap<String, BTreeSet<String>> = object(wanted);
         let is = || async { (backends(&followed.store) == wanted).then_some(()) };
         let within = tokio::time::timeout(Duration::from_secs(30), until(what, is)).await;
@@ -216,31 +217,31 @@ pub async fn slices(client: &Client, found: &mut Found) {
     pods.create(&PostParams::default(), &pod("shop-1", "shop", "10.1.0.1")).await.unwrap();
     pods.create(&PostParams::default(), &pod("shop-2", "shop", "10.1.0.2")).await.unwrap();
     let both = |port: u16| json!([format!("10.1.0.1:{port}"), format!("10.1.0.2:{port}")]);
-    wanted("two pods", json!({"shop:http": both(8080), "shop:metrics": both(9090)})).await;
-    // A slice says whose it is by its label (not by an owner, as Kubernetes' do), and who made it.
+    expect_backends("two pods", json!({"shop:http": both(8080), "shop:metrics": both(9090)})).await;
+    // A slice has labels for its Service and its manager. Unlike in Kubernetes, it has no owner reference.
     let own = &team.list(&ListParams::default().labels("kubernetes.io/service-name=shop")).await.unwrap().items[0];
     assert!(own.labels().contains_key("endpointslice.kubernetes.io/managed-by"));
     let target = own.endpoints.as_ref().unwrap()[0].target_ref.as_ref().unwrap();
     assert_eq!(target.kind.as_deref(), Some("Pod"));
-    // The node's first word of the pod, which says that it is ready, mustn't come after ours.
-    let told = || async { pods.get("shop-2").await.ok()?.status?.start_time };
-    until("the node's word", told).await;
-    // One that isn't ready takes nothing, and is still told of.
-    let ready = |is: &str| Patch::Strategic(json!({"status": {"conditions": [{"type": "Ready", "status": is}]}}));
+    // Wait for the agent's first report of the pod, which marks it ready, so that it cannot overwrite the patch below.
+    let start_time = || async { pods.get("shop-2").await.ok()?.status?.start_time };
+    until("the agent reports the pod", start_time).await;
+    // A pod that is not ready gets no traffic but stays in the slice.
+    let ready = |status: &str| Patch::Strategic(json!({"status": {"conditions": [{"type": "Ready", "status": status}]}}));
     pods.patch_status("shop-2", &PatchParams::default(), &ready("False")).await.unwrap();
-    wanted("one ready", json!({"shop:http": ["10.1.0.1:8080"], "shop:metrics": ["10.1.0.1:9090"]})).await;
-    let told: usize = followed.store.state().iter().map(|slice| slice.endpoints.iter().flatten().count()).sum();
-    assert_eq!(told, 2);
+    expect_backends("one ready pod", json!({"shop:http": ["10.1.0.1:8080"], "shop:metrics": ["10.1.0.1:9090"]})).await;
+    let endpoint_count: usize = followed.store.state().iter().map(|slice| slice.endpoints.iter().flatten().count()).sum();
+    assert_eq!(endpoint_count, 2);
     pods.patch_status("shop-2", &PatchParams::default(), &ready("True")).await.unwrap();
-    wanted("both again", json!({"shop:http": both(8080), "shop:metrics": both(9090)})).await;
+    expect_backends("both pods ready again", json!({"shop:http": both(8080), "shop:metrics": both(9090)})).await;
     let moved = Patch::Strategic(json!({"spec": {"ports": [{"port": 80, "targetPort": 8081}]}}));
     services.patch("shop", &PatchParams::default(), &moved).await.unwrap();
-    wanted("another port", json!({"shop:http": both(8081), "shop:metrics": both(9090)})).await;
+    expect_backends("a new target port", json!({"shop:http": both(8081), "shop:metrics": both(9090)})).await;
     pods.delete("shop-1", &DeleteParams::default()).await.unwrap();
-    wanted("one pod", json!({"shop:http": ["10.1.0.2:8081"], "shop:metrics": ["10.1.0.2:9090"]})).await;
+    expect_backends("one pod", json!({"shop:http": ["10.1.0.2:8081"], "shop:metrics": ["10.1.0.2:9090"]})).await;
     services.delete("shop", &DeleteParams::default()).await.unwrap();
-    let own = |slice: &EndpointSlice| slice.labels()["kubernetes.io/service-name"] == "shop";
-    until("its slices went with it", || async { followed.store.find(own).is_none().then_some(()) }).await;
+    let belongs_to_shop = |slice: &EndpointSlice| slice.labels()["kubernetes.io/service-name"] == "shop";
+    until("the Service's slices are deleted", || async { followed.store.find(belongs_to_shop).is_none().then_some(()) }).await;
     let events = followed.told(0);
     assert!(!events.iter().any(|said| said.contains("bare")), "{events:?}");
     services.delete("bare", &DeleteParams::default()).await.unwrap();
