@@ -1,6 +1,7 @@
-//! The address and ports at which a pod is probed. Pure.
+//! Determines the address and ports at which a pod is probed. Does no I/O.
 //!
-//! INVARIANT: a probe goes where the pod's endpoints lead, so the port mapping here matches the servers' derivation.
+//! Invariant: a probe connects to the same address and port as the pod's endpoints, so the port mapping here must match
+//! the one that the servers use to derive endpoints.
 
 use crate::plan::Family;
 use crate::workload::local::Local;
@@ -8,7 +9,7 @@ use fairlead_proto::v1::{Container, ContainerPort, Pod};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 
-/// How many previous addresses of the node are remembered.
+/// Maximum number of previous node addresses that are retained.
 const MAX_PREVIOUS: usize = 16;
 
 /// The addresses of this node.
@@ -22,7 +23,7 @@ pub struct NodeAddresses {
 }
 
 impl NodeAddresses {
-    /// Starts with one address.
+    /// Creates the set with only a primary address.
     pub fn new(primary: IpAddr) -> Self {
         Self { primary, secondary: None, previous: VecDeque::new() }
     }
@@ -52,22 +53,22 @@ impl NodeAddresses {
     }
 }
 
-/// Where a pod is reached.
+/// The address at which a pod is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Target {
     /// The pod's address.
     pub ip: IpAddr,
-    /// The address is the node's. The agent reports it as the pod's.
+    /// Whether the address is the node's. If so, the agent reports it as the pod's address.
     pub is_node: bool,
-    /// The pod listens on the host's ports itself.
+    /// Whether the pod uses the host's network, so that its ports need no mapping.
     pub host_network: bool,
 }
 
 impl Target {
-    /// Finds a pod's address. `local` is what this host declares for the pod, if it is one of its workloads.
+    /// Determines a pod's address. `local` is set if the pod belongs to a workload declared on this host.
     ///
     /// # Errors
-    /// The pod has no address.
+    /// Returns an error if the pod has no address.
     pub fn of(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Result<Self, String> {
         let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
         let ports = || pod.spec.iter().flat_map(|spec| &spec.containers).flat_map(|container| &container.ports);
@@ -81,7 +82,7 @@ impl Target {
         let ip = if uses_node && follows_node {
             node.in_family(local.and_then(|local| local.family))?
         } else {
-            given.ok_or("the pod has no address to probe: give it status.podIP, hostNetwork or a hostPort")?
+            given.ok_or("the pod has no address to probe: set status.podIP, hostNetwork or a hostPort")?
         };
         let is_node = uses_node && (ip == node.primary || Some(ip) == node.secondary);
         Ok(Self { ip, is_node, host_network })
@@ -113,19 +114,19 @@ fn is_bound_to(port: &ContainerPort, ip: IpAddr) -> bool {
 pub struct Ports {
     /// Pairs of container port and host port.
     pub mapped: Vec<(u16, u16)>,
-    /// The address is a host's, so a port without a mapping belongs to another process.
+    /// Whether the address belongs to a host, where an unmapped port would reach another process.
     pub is_shared: bool,
 }
 
 impl Ports {
-    /// Returns the port that leads to a container port, if there is one.
+    /// Returns the port to connect to for a container port, or `None` if it is not reachable.
     pub fn resolve(&self, container_port: u16) -> Option<u16> {
         let mapped = self.mapped.iter().find(|(inside, _)| *inside == container_port).map(|(_, outside)| *outside);
         mapped.or((!self.is_shared).then_some(container_port))
     }
 
-    /// Returns the port to connect to for a redirect from `current` to `named`. A server may name its own port or repeat
-    /// the host port from the request.
+    /// Returns the port to connect to for a redirect from port `current` to port `requested`. A server may redirect to
+    /// its container port or repeat the host port from the request.
     pub fn resolve_redirect(&self, current: u16, named: u16) -> Option<u16> {
         if named == current {
             return Some(named);
@@ -160,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pods_at_the_nodes_address_move_with_it() {
+    fn only_pods_at_node_address_follow_it() {
         let mut node = NodeAddresses::new(OLD.parse().unwrap());
         assert!(node.update(NEW.parse().unwrap(), &[]) && !node.update(NEW.parse().unwrap(), &[]));
         let (at_node, fixed) = (Local { at_node: true, ..Local::default() }, Local::default());
@@ -184,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_published_in_one_family_use_the_nodes_address_in_that_family() {
+    fn single_family_ports_use_node_address_of_that_family() {
         let primary = "fd00::1".parse().unwrap();
         let mut node = NodeAddresses::new(primary);
         let local = Local { at_node: true, family: Some(Family::V4), ..Local::default() };
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn redirects_stay_on_the_containers_ports() {
+    fn redirects_resolve_to_published_ports() {
         let ports = Ports { mapped: vec![(80, 8080), (443, 8443), (8080, 9090)], is_shared: true };
         let resolved = [80, 443, 8080, 8443, 22].map(|named| ports.resolve_redirect(8080, named));
         assert_eq!(resolved, [Some(8080), Some(8443), Some(8080), Some(8443), None]);

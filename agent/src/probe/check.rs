@@ -1,4 +1,4 @@
-//! One probe: httpGet, tcpSocket, grpc or exec, run as the kubelet runs it and with its messages.
+//! Runs a single `httpGet`, `tcpSocket`, `grpc` or `exec` probe, with the kubelet's semantics and messages.
 
 use crate::probe::address::{Ports, Target};
 use crate::probe::exec::Runner;
@@ -12,53 +12,53 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// Success, or what went wrong.
+/// The result of one probe. The error is a one-line message.
 pub type Outcome = Result<(), String>;
 
 /// The `User-Agent` of HTTP and gRPC probes. Applications recognize probes by its prefix.
 pub const USER_AGENT: &str = concat!("kube-probe/fairlead-", env!("CARGO_PKG_VERSION"));
 
-/// What to ask.
+/// The action that a probe performs, with its address and port resolved.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Check {
-    /// GET; 200 to 399 is success.
+    /// Sends an HTTP GET request. Succeeds on a status from 200 to 399.
     Http(Box<HttpGet>),
-    /// A connection that opens is success.
+    /// Opens a TCP connection. Succeeds if it is established.
     Tcp {
-        /// Host.
+        /// The IP address or host name to connect to.
         host: String,
-        /// Port.
+        /// The port to connect to.
         port: u16,
     },
-    /// grpc.health.v1; SERVING is success.
+    /// Calls `grpc.health.v1.Health/Check`. Succeeds on `SERVING`.
     Grpc {
-        /// Address.
+        /// The address to connect to.
         address: IpAddr,
-        /// Port.
+        /// The port to connect to.
         port: u16,
-        /// Service asked for.
+        /// The service name in the health check request.
         service: String,
     },
-    /// A command that ends well is success.
+    /// Runs a command. Succeeds if it exits with status 0.
     Exec {
-        /// Who runs it.
+        /// The user that the command runs as.
         user: String,
-        /// Program and arguments.
+        /// The program and its arguments.
         command: Vec<String>,
     },
-    /// Can't be asked; always a failure, with this reason.
+    /// A probe that cannot be run. Always fails with this message.
     Never(String),
 }
 
 impl Check {
-    /// Plans one probe of a container. `target` is where the pod is reached, or why it cannot be; `local` is what this
-    /// host declares for the pod.
+    /// Resolves one probe of a container. `target` is the pod's address, or the reason it has none. `local` is set if
+    /// the pod belongs to a workload declared on this host.
     #[must_use]
     pub fn plan(container: &Container, probe: &Probe, target: &Result<Target, String>, local: Option<&Local>) -> Self {
         plan(container, probe, target, local).unwrap_or_else(Self::Never)
     }
 
-    /// Asks once.
+    /// Runs the probe once.
     pub async fn run(&self, runner: &Runner, timeout: Duration) -> Outcome {
         let asked = async {
             match self {
@@ -69,10 +69,10 @@ impl Check {
                 Self::Never(reason) => Err(reason.clone()),
             }
         };
-        // A command is ended by systemd in time, and says how.
+        // systemd enforces the timeout of an exec probe and reports how the command ended.
         let limit = if matches!(self, Self::Exec { .. }) { Duration::MAX } else { timeout };
         let outcome = tokio::time::timeout(limit, asked).await;
-        outcome.unwrap_or_else(|_| Err(format!("no answer within {} s", timeout.as_secs())))
+        outcome.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
     }
 }
 
@@ -83,12 +83,13 @@ fn plan(
     local: Option<&Local>,
 ) -> Result<Check, String> {
     if let Some(exec) = &probe.exec {
-        // Whoever may write pods may not thereby run commands on hosts.
+        // Permission to write Pods must not grant permission to run commands on hosts.
         let declared = (container.name.clone(), exec.command.clone());
         let own = local.filter(|local| local.declares(&declared));
         let user = own
             .map(|local| local.user.clone())
-            .ok_or("exec is made for workloads of the node's own files and units: use httpGet, tcpSocket or grpc")?;
+            .ok_or("exec probes are only allowed for workloads in the node's own files and units: use httpGet, \
+                 tcpSocket or grpc")?;
         return Ok(Check::Exec { user, command: exec.command.clone() });
     }
     // The pod's port mappings do not apply to another host.
@@ -114,7 +115,7 @@ fn plan(
         let port = port(container, Some(&given), &target.ports(container))?;
         return Ok(Check::Grpc { address: target.ip, port, service: grpc.service.clone().unwrap_or_default() });
     }
-    Err("the probe has no handler: give it httpGet, tcpSocket or grpc".to_owned())
+    Err("the probe has no handler: set httpGet, tcpSocket or grpc".to_owned())
 }
 
 /// Resolves a port number or name to the port to connect to.
@@ -131,8 +132,8 @@ fn port(container: &Container, given: Option<&IntOrString>, ports: &Ports) -> Re
         None => 0,
     };
     let valid = u16::try_from(number).ok().filter(|port| *port != 0);
-    ports.resolve(valid.ok_or_else(|| format!("port {number} is not a port number"))?).ok_or_else(|| {
-        format!("port {number} is not published on the node: give it a hostPort, or the pod a status.podIP")
+    ports.resolve(valid.ok_or_else(|| format!("port {number} is not a valid port number"))?).ok_or_else(|| {
+        format!("port {number} is not published on the node: set its hostPort, or the pod's status.podIP")
     })
 }
 
@@ -170,7 +171,7 @@ async fn grpc(address: IpAddr, port: u16, service: &str) -> Outcome {
     }
 }
 
-/// The innermost reason.
+/// Returns the message of the innermost error in a source chain.
 pub fn cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
@@ -193,7 +194,7 @@ mod tests {
         Runner::new(crate::workload::systemd::Bus::Off)
     }
 
-    /// Plans the readiness probe of a pod at an address, which is the node's if the flag is set.
+    /// Resolves a container's readiness probe. `address` is the pod's address and whether that is the node's.
     fn readiness(container: &Container, at: Option<(IpAddr, bool)>, local: Option<&Local>) -> Check {
         let target = at.map(|(ip, is_node)| Target { ip, is_node, host_network: false }).ok_or("no address".to_owned());
         Check::plan(container, container.readiness_probe.as_ref().unwrap(), &target, local)
@@ -229,7 +230,7 @@ mod tests {
         }
     }
 
-    /// Answers one request with a status line and gives the request.
+    /// Starts a server that responds to one request with `status`. Returns its port and a task that yields the request.
     async fn serve(status: &'static str) -> (u16, tokio::task::JoinHandle<String>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_takes_2xx_and_3xx() {
+    async fn http_probe_accepts_2xx_and_3xx() {
         for (status, ready) in
             [("200 OK", true), ("302 Found", true), ("399 x", true), ("404 x", false), ("503 x", false)]
         {
@@ -269,8 +270,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failures_say_what_happened() {
-        let (port, _served) = serve("503 x").await;
+    async fn failure_messages_name_the_cause() {
+        let (port, _server) = serve("503 x").await;
         let outcome = readiness(&container(get("/", number(port))), HERE, None).run(&runner(), SECOND).await;
         assert_eq!(outcome.unwrap_err(), "HTTP probe failed with statuscode: 503");
         let closed = { TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port() };
@@ -291,7 +292,7 @@ mod tests {
             .run(&runner(), Duration::from_millis(20))
             .await
             .unwrap_err();
-        assert!(said.contains("no answer within"), "{said}");
+        assert!(said.contains("timed out after"), "{said}");
         let open = Probe {
             tcp_socket: Some(TcpSocketAction { port: number(port), ..TcpSocketAction::default() }),
             ..Probe::default()
@@ -300,7 +301,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn grpc_asks_the_health_service() {
+    async fn grpc_probe_calls_health_service() {
         let (reporter, service) = tonic_health::server::health_reporter();
         reporter.set_service_status("up", tonic_health::ServingStatus::Serving).await;
         reporter.set_service_status("down", tonic_health::ServingStatus::NotServing).await;
@@ -323,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn ports_by_name_and_as_published() {
+    fn resolves_named_and_published_ports() {
         let check = |port, published| match readiness(
             &container(Probe { tcp_socket: Some(TcpSocketAction { port, host: String::new() }), ..Probe::default() }),
             Some(([10, 0, 0, 1].into(), published)),
@@ -338,7 +339,7 @@ mod tests {
         assert_eq!(check(number(80), true), Ok(8080));
         assert!(
             check(name("admin"), true).unwrap_err().contains("81 is not published"),
-            "the node's port 81 is another's"
+            "port 81 on the node belongs to another process"
         );
         assert_eq!(check(name("8443"), false), Ok(8443));
         assert!(check(name("nope"), false).unwrap_err().contains("nope"));
@@ -356,12 +357,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_can_not_be_asked_says_so_in_one_sentence() {
+    async fn invalid_probes_fail_with_one_line_message() {
         let exec = Probe { exec: Some(ExecAction { command: vec!["true".into()] }), ..Probe::default() };
         let mut ftp = get("/", number(443));
         ftp.http_get.as_mut().unwrap().scheme = "FTP".into();
         for (probe, at, part) in [
-            (exec, HERE, "exec is made for"),
+            (exec, HERE, "exec probes are only allowed"),
             (ftp, HERE, "is not HTTP or HTTPS"),
             (get("/", number(80)), None, "no address"),
             (Probe::default(), HERE, "no handler"),

@@ -1,6 +1,7 @@
-//! A command as a probe: run by systemd, as the workload's own user, in a unit of its own that is gone when it ends.
+//! Runs `exec` probes as the workload's user, each in its own transient systemd unit.
 //!
-//! INVARIANT: never as root, never as a child of the agent, and only a command that this host's own files or units name.
+//! Invariant: a command never runs as root or as a child of the agent, and it runs only if this host's own files or
+//! units declare it.
 
 use crate::workload::systemd::{Bus, Systemd, Unread};
 use crate::workload::units::PROBE;
@@ -12,32 +13,32 @@ use tokio_stream::StreamExt as _;
 use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, Value};
 
-/// What systemd is given beyond the probe's own time.
+/// Time that systemd gets, beyond the probe's timeout, to report the result.
 const MARGIN: Duration = Duration::from_secs(5);
 /// `LOG_NOTICE` of syslog(3).
 const NOTICE: i32 = 5;
 
-/// The way to systemd, opened when it is first needed.
+/// Runs the commands of `exec` probes. Connects to systemd on first use.
 pub struct Runner {
     bus: Bus,
     manager: Mutex<Option<Systemd>>,
     next: AtomicU64,
 }
 
-/// Properties of a unit, as D-Bus has them.
+/// The properties of a transient unit, as D-Bus name and value pairs.
 type Properties<'a> = Vec<(&'static str, Value<'a>)>;
 
 impl Runner {
-    /// On a bus.
+    /// Creates a runner that reaches systemd over `bus`.
     #[must_use]
     pub fn new(bus: Bus) -> Self {
         Self { bus, manager: Mutex::default(), next: AtomicU64::new(0) }
     }
 
-    /// Runs a command as a user, for so long.
+    /// Runs `command` as `user`, for at most `timeout`.
     ///
     /// # Errors
-    /// It failed, or could not be run; in one line.
+    /// Returns a one-line message if the command fails, times out or cannot be started.
     pub async fn run(&self, user: &str, command: &[String], timeout: Duration) -> Result<(), String> {
         let program = check(user, command)?;
         let unit = format!("{PROBE}{}-{}.service", std::process::id(), self.next.fetch_add(1, Ordering::Relaxed));
@@ -49,13 +50,13 @@ impl Runner {
         };
         let why = match tokio::time::timeout(timeout + MARGIN, ran).await {
             Ok(Ok(result)) if result == "done" => return Ok(()),
-            Ok(Ok(result)) => format!("{result}; journalctl -u {unit}"),
+            Ok(Ok(result)) => format!("job result {result}; see journalctl -u {unit}"),
             Ok(Err(error)) => {
-                // The next one connects anew.
+                // Reconnect on the next probe.
                 *self.manager.lock().await = None;
                 error.to_string()
             }
-            Err(_) => format!("no end within {} s", timeout.as_secs()),
+            Err(_) => format!("timed out after {} s", timeout.as_secs()),
         };
         Err(format!("{program} as {user}: {why}"))
     }
@@ -71,21 +72,21 @@ impl Runner {
     }
 }
 
-/// The program, if it may be run.
+/// Checks that `user` may run `command`, and returns the program's path.
 fn check<'a>(user: &str, command: &'a [String]) -> Result<&'a str, String> {
-    // Who isn't known here may be one that systemd makes for a unit, and is never root.
+    // A user that is unknown here may be one of systemd's dynamic users, which are never root.
     let id = user
         .parse()
         .map_or_else(|_| User::from_name(user).ok().flatten().map(|user| user.uid), |id| Some(Uid::from_raw(id)));
     if user.is_empty() || id.is_some_and(Uid::is_root) {
         return Err(
-            "exec probes don't run as root: give the unit a User=, or the workload a `user` of its own".to_owned()
+            "exec probes don't run as root: set User= in the unit, or `user` in the workload".to_owned()
         );
     }
     match command.first() {
         Some(program) if program.starts_with('/') => Ok(program),
-        Some(program) => Err(format!("exec probe {program:?}: say the whole path of the program")),
-        None => Err("exec probe without a command".to_owned()),
+        Some(program) => Err(format!("exec probe program {program:?} must be an absolute path")),
+        None => Err("exec probe has no command".to_owned()),
     }
 }
 
@@ -95,27 +96,27 @@ fn properties<'a>(program: &'a str, (user, command): (&'a str, &'a [String]), ti
         vec![(program, command.iter().map(|word| literal(word)).collect(), false)];
     vec![
         ("Description", Value::from("Fairlead exec probe")),
-        // Its job ends when the command does.
+        // The start job of a oneshot unit finishes when the command exits.
         ("Type", Value::from("oneshot")),
         ("ExecStart", Value::from(exec)),
         ("User", Value::from(user)),
         ("NoNewPrivileges", Value::from(true)),
         ("TimeoutStartUSec", Value::from(micros)),
-        // Whoever passes over the signal is killed before the next probe comes.
+        // Kill a command that ignores SIGTERM before the next probe is due.
         ("TimeoutStopUSec", Value::from(500_000_u64)),
         ("CollectMode", Value::from("inactive-or-failed")),
-        // The journal gets what the command says, and not that it begins and ends.
+        // Log the command's output to the journal, but not the unit's start and stop messages.
         ("LogLevelMax", Value::from(NOTICE)),
         ("SyslogLevel", Value::from(NOTICE)),
     ]
 }
 
-/// An argument as systemd passes it on unchanged: it puts variables of its own in place of `$NAME` and `${NAME}`.
+/// Escapes `$` in an argument, because systemd would expand `$NAME` and `${NAME}`.
 fn literal(argument: &str) -> String {
     argument.replace('$', "$$")
 }
 
-/// How a job ended: `done`, `failed`, `timeout` and so on.
+/// Waits for a job to finish and returns its result: `done`, `failed`, `timeout` and so on.
 async fn ended(mut removed: MessageStream, job: &OwnedObjectPath) -> Result<String, Unread> {
     while let Some(message) = removed.next().await {
         let said = message?.body().deserialize::<(u32, OwnedObjectPath, String, String)>();
@@ -133,18 +134,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn systemd_puts_no_variables_into_arguments() {
+    fn escapes_variables_in_arguments() {
         assert_eq!(literal("i=1; echo \"${i} $$\""), "i=1; echo \"$${i} $$$$\"");
     }
 
     #[test]
-    fn nothing_runs_as_root_and_nothing_by_a_search_path() {
+    fn rejects_root_and_relative_programs() {
         let command = |program: &str| vec![program.to_owned()];
         assert_eq!(check("www-data", &command("/bin/true")), Ok("/bin/true"));
         for user in ["", "root", "0", "00"] {
             assert!(check(user, &command("/bin/true")).unwrap_err().contains("don't run as root"), "{user}");
         }
-        assert!(check("www", &command("true")).unwrap_err().contains("whole path"));
-        assert!(check("www", &[]).unwrap_err().contains("without a command"));
+        assert!(check("www", &command("true")).unwrap_err().contains("absolute path"));
+        assert!(check("www", &[]).unwrap_err().contains("has no command"));
     }
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 use url::{Position, Url};
 
-/// The probe fails at this redirect.
+/// The number of redirects at which the probe fails.
 const MAX_REDIRECTS: usize = 10;
 /// How much of the body must arrive within the timeout. The rest is not read.
 const MAX_BODY_BYTES: usize = 10 << 10;

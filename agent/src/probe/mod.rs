@@ -1,7 +1,7 @@
-//! The kubelet's part for the pods bound to this node: are they ready, where are they, are they gone.
+//! Probes the pods bound to this node and reports their readiness, address and termination, as the kubelet does.
 //!
-//! INVARIANT: a pod that the cluster believes ready stays so until its probe failed as often as it asks for; an agent
-//! that starts again takes nobody out.
+//! Invariant: a pod that is ready in the cluster state stays ready until its probe reaches the failure threshold, so
+//! restarting the agent does not remove endpoints.
 
 mod address;
 mod check;
@@ -28,10 +28,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Probes that begin together are spread by this much each.
+/// Offset between the first probes of pods that are added together, so that they do not all run at once.
 const SPREAD: Duration = Duration::from_millis(50);
 
-/// The task that watches this node's pods.
+/// The task that runs one prober for each pod on this node.
 pub struct Probes {
     shared: Arc<Shared>,
     tools: Tools,
@@ -43,8 +43,9 @@ pub struct Probes {
 }
 
 impl Probes {
-    /// Makes the task. Pods of the host's network, or with a published port, are reached at `node_ip`. `told`: what this
-    /// host itself says of them, and the bus on which commands are run.
+    /// Creates the task. Pods that use the host's network or a published port are probed at `node_ip`. The
+    /// [`LocalWorkloadsReceiver`] supplies the workloads declared on this host, and `exec` probes reach systemd over
+    /// `bus`.
     #[must_use]
     pub fn new(shared: Arc<Shared>, book: Arc<Book>, node_ip: IpAddr, (told, bus): (Told, Bus)) -> Self {
         let node_ip = watch::channel(node_ip).1;
@@ -55,19 +56,20 @@ impl Probes {
         Self { shared, tools, node_ip, addresses, told, locals: Arc::default(), watched: BTreeMap::new() }
     }
 
-    /// Moves the pods at the node's address when that address changes.
+    /// Tracks changes of the node's address, and moves the pods that use it.
     #[must_use]
     pub fn following(mut self, node_ip: watch::Receiver<IpAddr>) -> Self {
         self.node_ip = node_ip;
         self
     }
 
-    /// Runs until cancelled; inside a network namespace if one is given.
+    /// Runs until cancelled. If `namespace` is set, probes run in that network namespace.
     pub async fn run(self, namespace: Option<PathBuf>, cancel: CancellationToken) {
         match namespace {
             None => self.watch(cancel).await,
             Some(path) => {
-                // A thread of its own enters the namespace; everything that its runtime makes lives there.
+                // A dedicated thread enters the namespace and runs its own runtime, so every probe socket is created
+                // there.
                 let inside = move || {
                     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
                     runtime.map(|runtime| runtime.block_on(self.watch(cancel)))
@@ -76,9 +78,9 @@ impl Probes {
                     tokio::task::spawn_blocking(move || crate::kernel::linux::in_namespace(Some(&path), inside)).await;
                 match ended {
                     Ok(Ok(Ok(()))) => {}
-                    Ok(Ok(Err(error))) => tracing::error!(%error, "probes ended"),
-                    Ok(Err(error)) => tracing::error!(%error, "probes ended"),
-                    Err(error) => tracing::error!(%error, "probes ended"),
+                    Ok(Ok(Err(error))) => tracing::error!(%error, "probe task failed"),
+                    Ok(Err(error)) => tracing::error!(%error, "probe task failed"),
+                    Err(error) => tracing::error!(%error, "probe task failed"),
                 }
             }
         }
@@ -86,7 +88,8 @@ impl Probes {
 
     async fn watch(mut self, cancel: CancellationToken) {
         let mut view = self.shared.subscribe_own();
-        // Nothing is ready because it was: the host may have booted since, and what runs on it is read in a moment.
+        // Wait for the first scan of the local workloads. The host may have rebooted, so the saved readiness alone
+        // cannot be trusted.
         let known = async { drop(self.told.wait_for(Option::is_some).await) };
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -117,8 +120,8 @@ impl Probes {
             if is_news {
                 // Commands and addresses may have changed.
                 let pods = self.shared.look(|view| view.pods.clone());
-                let watched: Vec<_> = self.watched.keys().cloned().collect();
-                watched.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
+let names: Vec<_> = self.watched.keys().cloned().collect();
+names.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
             }
             for (name, watched) in &self.watched {
                 watched.hold(self.locals.get(name));
@@ -126,7 +129,7 @@ impl Probes {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 changed = view.changed() => if changed.is_err() { return },
-                // Nobody says anything where workloads aren't looked for.
+                // Ignore a closed channel: there is no sender if workload discovery is not running.
                 Ok(()) = self.told.changed() => {}
                 Ok(()) = self.node_ip.changed() => {}
             }
@@ -142,9 +145,9 @@ impl Probes {
         match self.watched.get_mut(name).filter(|watched| watched.face == face) {
             Some(watched) => watched.mark(pod),
             None => {
-                // The same incarnation with another spec keeps what is known of it.
+                // If only the configuration changed and the UID is the same, carry the readiness over.
                 let known = self.watched.get(name).filter(|old| old.face.uid == face.uid).and_then(Watched::ready);
-                // Ended before the next one speaks, whose words these would undo.
+                // Drop the old prober first, so that it cannot overwrite the new one's reports.
                 self.watched.remove(name);
                 let watched = Watched::start(pod, face, (known, delay, local), &self.tools);
                 self.watched.insert(name.clone(), watched);
@@ -184,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pods_follow_the_nodes_address_across_a_restart_and_while_running() {
+    async fn pods_follow_node_address_changes() {
         let pod = Pod {
             metadata: Some(ObjectMeta { namespace: "default".into(), name: "web".into(), ..ObjectMeta::default() }),
             spec: Some(PodSpec { node_name: "n1".into(), host_network: true, ..PodSpec::default() }),

@@ -1,4 +1,5 @@
-//! One pod under watch: a worker for each container with a startup or readiness probe, and the report that follows from them.
+//! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
+//! a readiness report.
 
 use crate::book::Book;
 use crate::probe::address::{NodeAddresses, Target};
@@ -16,28 +17,28 @@ use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 30;
-/// Bytes of probe output kept.
+/// Maximum length of a report's message, in bytes.
 const MESSAGE_BYTES: usize = 4096;
 const NOT_PROBED: &str = "not probed yet";
 
-/// What of a pod its watch depends on; another face gets a new watch.
+/// Everything that a [`PodProber`] depends on. If any of it changes, the prober is replaced.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Face {
-    /// Incarnation.
+    /// The pod's UID.
     pub uid: String,
     spec: PodSpec,
     /// Startup probes by container name.
     startup_probes: BTreeMap<String, Probe>,
     /// Where the pod is reached, or why it has no address.
     target: Result<Target, String>,
-    /// The run of a workload of this host that it stands for, if it does.
+    /// The run ID in the pod's annotations; `None` if the pod does not belong to a workload.
     run: Option<String>,
-    /// What this host says of its commands, and who runs them.
+    /// The local workload, if it declares `exec` probes. It has their commands and user.
     local: Option<Local>,
 }
 
 impl Face {
-    /// Of a pod on a node; `local`: what this host says of it.
+    /// Extracts the configuration from a pod. `local` is set if a workload with this pod name is declared on this host.
     #[must_use]
     pub fn of(pod: &Pod, node: &NodeAddresses, local: Option<&Local>) -> Self {
         let spec = pod.spec.clone().unwrap_or_default();
@@ -47,13 +48,13 @@ impl Face {
         let target = Target::of(pod, node, local);
         let startup_probes =
             startup_probes(pod).into_iter().map(|one| (one.container.name.clone(), one.probe)).collect();
-        // Whether it is held is no part of it: that comes and goes.
+        // Leave out the not-ready reason: it changes often and must not restart the prober.
         let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
         let local = local.map(|local| Local { held: None, ..local.clone() });
         Self { uid: metadata.uid, spec, startup_probes, target, run, local }
     }
 
-    /// Why it isn't ready, as far as this host says.
+    /// Returns the reason, if any, why the local workload keeps the pod not ready regardless of its probes.
     fn held(&self, local: Option<&Local>) -> Option<String> {
         let (run, local) = self.run.as_deref().zip(local)?;
         let unreachable = self.target.as_ref().err().filter(|_| local.family.is_some());
@@ -61,18 +62,18 @@ impl Face {
     }
 }
 
-/// What every watch needs.
+/// The resources that all [`PodProber`]s share.
 #[derive(Clone)]
 pub struct Tools {
-    /// Where words are written.
+    /// The queue of pod reports to send to the servers.
     pub book: Arc<Book>,
-    /// Who runs commands.
+    /// Runs the commands of `exec` probes.
     pub runner: Arc<Runner>,
 }
 
-/// A pod under watch; dropping it ends its workers.
+/// The probe workers of one pod. Dropping it stops them.
 pub struct Watched {
-    /// What it was started for.
+    /// The configuration that the prober was started with.
     pub face: Face,
     word: Arc<Word>,
     workers: JoinSet<()>,
@@ -80,8 +81,8 @@ pub struct Watched {
 }
 
 impl Watched {
-    /// Starts watching. `known`: what an earlier watch of this incarnation found; `delay`: wait before the first probe;
-    /// `local`: what this host says of it.
+    /// Starts probing a pod. `last_ready` is the readiness found by the previous prober for the same UID, and `delay`
+    /// postpones the first probe. `local` is set if the pod belongs to a workload declared on this host.
     pub fn start(
         pod: &Pod,
         face: Face,
@@ -123,7 +124,8 @@ impl Watched {
             };
             workers.spawn(worker.run(delay));
         }
-        // A pod that is believed ready is spoken of after its first probe; all others at once.
+        // Report at once, unless the pod is already ready and has probes: then the first probe result triggers the
+        // report.
         if !believed || states_empty(&word) {
             word.speak();
         }
@@ -132,7 +134,8 @@ impl Watched {
         watched
     }
 
-    /// Takes note of a mark for deletion: probing goes on, and after the grace period the pod is gone.
+    /// Starts the grace period if the pod is marked for deletion. Probing continues, and the pod is reported as
+    /// terminated when the period ends.
     pub fn mark(&mut self, pod: &Pod) {
         let metadata = pod.metadata.as_ref();
         if self.marked || metadata.is_none_or(|metadata| metadata.deletion_timestamp.is_empty()) {
@@ -151,7 +154,7 @@ impl Watched {
         });
     }
 
-    /// Takes note of what this host says of it: why it isn't ready, if it isn't.
+    /// Updates the reason why the local workload keeps the pod not ready, and reports the pod if it changed.
     pub fn hold(&self, local: Option<&Local>) {
         let held = self.face.held(local);
         let mut inner = self.word.lock();
@@ -163,7 +166,7 @@ impl Watched {
         self.word.speak();
     }
 
-    /// What is known: ready or not; `None` before the first probe of every container.
+    /// Returns whether all probed containers are ready, or `None` until each has been probed once.
     pub fn ready(&self) -> Option<bool> {
         let inner = self.word.lock();
         inner.states.iter().all(|state| state.probed).then(|| inner.states.iter().all(|state| state.ready))
@@ -180,7 +183,7 @@ fn states_empty(word: &Word) -> bool {
     word.lock().states.is_empty()
 }
 
-/// Containers that readiness counts: also init containers that keep running beside the others.
+/// Returns the containers that count towards readiness, including sidecar init containers.
 fn counted(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter().chain(spec.init_containers.iter().filter(|one| one.restart_policy == "Always"))
 }
@@ -190,7 +193,7 @@ fn believed_ready(pod: &Pod) -> bool {
     conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
 }
 
-/// The word on a pod, made of its containers' states.
+/// Combines the states of a pod's containers into its readiness report.
 struct Word {
     book: Arc<Book>,
     inner: Mutex<Inner>,
@@ -199,10 +202,10 @@ struct Word {
 struct Inner {
     first: PodReadiness,
     states: Vec<State>,
-    /// Why it isn't ready, whatever the probes find.
+    /// A reason that keeps the pod not ready regardless of its probes.
     held: Option<String>,
     terminated: bool,
-    /// The watch ended: a worker that is still at it has nothing to say any more.
+    /// Set when the [`PodProber`] is dropped, so that a worker that is still running cannot report.
     ended: bool,
 }
 
@@ -224,7 +227,8 @@ impl Word {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes what the states amount to, under the lock: of two workers, the later one has the last word.
+    /// Queues a report of the current state. Holds the lock while doing so, so that an older report cannot overwrite a
+    /// newer one.
     fn speak(&self) {
         let inner = self.lock();
         if inner.ended {
@@ -254,7 +258,7 @@ fn shortened(mut text: String) -> String {
     text
 }
 
-/// A probe's numbers, with kubelet's defaults.
+/// A probe's timing and thresholds, with the kubelet's defaults applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Timing {
     initial_delay: Duration,
@@ -277,7 +281,7 @@ impl Timing {
     }
 }
 
-/// A positive number, or the default.
+/// Returns `value` if it is positive, otherwise `default`.
 fn count(given: i32, default: u32) -> u32 {
     u32::try_from(given).ok().filter(|given| *given > 0).unwrap_or(default)
 }
@@ -289,7 +293,8 @@ struct Planned {
 }
 
 impl Planned {
-    /// Ticks once a period, starting `delay` after `begun` or now, whichever is later.
+    /// Returns an interval that ticks once per period. The first tick is `delay` after `started_at`, or now if that has
+    /// passed.
     fn ticks(&self, begun: Instant, delay: Duration) -> Interval {
         let mut ticks = tokio::time::interval_at((begun + delay).max(Instant::now()), self.timing.period);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -312,7 +317,7 @@ impl Worker {
         // As with the kubelet, both initial delays count from the start of the container.
         let begun = Instant::now();
         let ticks = |probe: &Planned| {
-            // One that is believed ready has been up for a while.
+            // A pod that is already ready has been running for a while, so skip the initial delay.
             let delay = if self.believed { Duration::ZERO } else { probe.timing.initial_delay };
             probe.ticks(begun, delay + spread.min(probe.timing.period))
         };
@@ -355,6 +360,7 @@ impl Worker {
         }
     }
 
+    /// Records a probe result and reports the pod. Readiness changes only if `threshold_reached` is set.
     fn note(&self, outcome: &Outcome, enough: bool) {
         let mut inner = self.word.lock();
         let Some(state) = inner.states.get_mut(self.index) else {
@@ -418,11 +424,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn readiness_waits_for_the_startup_probe_even_past_its_failure_threshold() {
+    async fn readiness_waits_for_startup_probe_past_failure_threshold() {
         let ((startup, startup_probe), (readiness, readiness_probe)) = (closed_port(), closed_port());
         let readiness: TcpListener = readiness.listen(16).unwrap();
         let pod = workload(&format!("startupProbe: {startup_probe}, readinessProbe: {readiness_probe}"));
-        let (_watched, book) = watch(&pod, None);
+        let (_prober, book) = watch(&pod, None);
         report(&book, Some("Startup probe failed: dial tcp")).await;
         report(&book, Some("failureThreshold 2 reached")).await;
         let _startup = startup.listen(16).unwrap();
@@ -432,10 +438,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_startup_probe_alone_decides_readiness_and_does_not_run_for_a_ready_pod() {
+    async fn startup_probe_gates_readiness_and_is_skipped_when_ready() {
         let (socket, probe) = closed_port();
         let mut pod = workload(&format!("startupProbe: {probe}"));
-        let (_watched, book) = watch(&pod, None);
+        let (_prober, book) = watch(&pod, None);
         report(&book, Some("Startup probe failed")).await;
         let listener = socket.listen(16).unwrap();
         report(&book, None).await;
@@ -447,14 +453,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_startup_command_runs_only_if_this_host_declares_it() {
+    async fn startup_command_runs_only_if_declared_locally() {
         let mut pod = workload("startupProbe: {exec: {command: [/bin/true]}}");
         let declared = |program: &str| Local {
             commands: [("workload".to_owned(), vec![program.to_owned()])].into(),
             user: "root".into(),
             ..Local::default()
         };
-        let refused = Some("Startup probe failed: exec is made for");
+        let refused = Some("Startup probe failed: exec probes are only allowed");
         report(&watch(&pod, None).1.clone(), refused).await;
         report(&watch(&pod, Some(&declared("/bin/false"))).1.clone(), refused).await;
         report(&watch(&pod, Some(&declared("/bin/true"))).1.clone(), Some("don't run as root")).await;
@@ -463,14 +469,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_container_without_a_probe_is_not_ready_if_the_node_lacks_its_address_family() {
+    async fn not_ready_if_node_lacks_address_family() {
         let local = Local { at_node: true, family: Some(Family::V6), ..Local::default() };
-        let (_watched, book) = watch(&workload("ports: [80]"), Some(&local));
+        let (_prober, book) = watch(&workload("ports: [80]"), Some(&local));
         report(&book, Some("only on IPv6")).await;
     }
 
     #[test]
-    fn absent_numbers_are_kubelets() {
+    fn timing_uses_kubelet_defaults() {
         let seconds = Duration::from_secs;
         let kubelets =
             Timing { initial_delay: seconds(0), period: seconds(10), timeout: seconds(1), success: 1, failure: 3 };
@@ -480,19 +486,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_ended_watch_has_no_late_word() {
+    async fn dropped_prober_does_not_report() {
         let (watched, book) = watch(&Pod::default(), None);
         let word = watched.word.clone();
         assert_eq!(book.take(9).len(), 1);
         drop(watched);
-        // As a worker would that was at it when its watch ended.
+        // Simulate a worker that was still running when its prober was dropped.
         word.lock().terminated = true;
         word.speak();
         assert_eq!(book.take(9), []);
     }
 
     #[test]
-    fn output_is_cut_at_a_character() {
+    fn truncates_message_at_char_boundary() {
         assert_eq!(shortened("é".repeat(4000)).len(), 4096);
         assert_eq!(shortened("x".to_owned() + &"é".repeat(4000)).len(), 4095);
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 /// An accept queue that does not shrink in this many intervals counts as stalled.
 const SAMPLES: u32 = 25;
 const INTERVAL: Duration = Duration::from_millis(20);
+/// The `TCP_LISTEN` state, as `/proc/net/tcp` prints it.
 const LISTEN: &str = "0A";
 
 /// Returns those of the endpoints whose connections are not being accepted. Blocks for half a second if there are any.
@@ -45,7 +46,7 @@ fn queue_lengths(endpoints: &BTreeSet<SocketAddr>) -> BTreeMap<SocketAddr, u32> 
     lengths
 }
 
-/// Address and accept queue length of a listener, from its line in `/proc/net/tcp` or `tcp6`.
+/// Parses a listener's address and accept queue length from a line of `/proc/net/tcp` or `tcp6`.
 fn listener(line: &str) -> Option<(SocketAddr, u32)> {
     let [_, local, _, LISTEN, queues] = line.split_whitespace().take(5).collect::<Vec<_>>()[..] else { return None };
     let (address, port) = local.split_once(':')?;
@@ -63,10 +64,10 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn a_listener_is_stalled_until_it_accepts() {
+    fn listener_is_stalled_until_it_accepts() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoints = BTreeSet::from([listener.local_addr().unwrap()]);
-        assert_eq!(stalled(&endpoints), BTreeSet::new(), "nothing waits yet");
+        assert_eq!(stalled(&endpoints), BTreeSet::new(), "the accept queue is empty");
         drop(TcpStream::connect(listener.local_addr().unwrap()).unwrap());
         assert_eq!(stalled(&endpoints), endpoints);
         listener.accept().unwrap();
@@ -75,7 +76,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn only_a_line_in_the_listen_state_is_a_listener(line in "([0-9A-F]{0,9}[: ]|0A |\\PC){0,12}") {
+        fn parses_only_lines_in_listen_state(line in "([0-9A-F]{0,9}[: ]|0A |\\PC){0,12}") {
             proptest::prop_assert!(listener(&line).is_none() || line.contains(LISTEN));
         }
     }

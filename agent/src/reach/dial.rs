@@ -1,5 +1,7 @@
-//! Connects, sends and asks: many at once, each for a second at most, in the network namespace that the rules are in.
-//! Questions go the way of the stream to the servers: from the process's own.
+//! Makes the connections and DNS queries of a connectivity test, concurrently and with a one-second timeout each.
+//!
+//! Connections are made in the network namespace that holds the rules. DNS queries are sent from the process's own
+//! namespace, like the agent's stream to the servers.
 
 use crate::kernel::linux::{Asked, answering, in_namespace};
 use crate::plan::service::Protocol;
@@ -14,26 +16,27 @@ use std::time::{Duration, Instant};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// One try.
+/// Timeout of one connection or DNS query.
 const WITHIN: Duration = Duration::from_secs(1);
-/// A datagram, or a question, is sent again after this: one may be lost.
+/// Interval at which an unanswered datagram or DNS query is resent, in case it was lost.
 const AGAIN: Duration = Duration::from_millis(350);
-/// All connections, and then all questions: what is under way after that was not tried.
+/// Timeout of each phase: first all connections, then all DNS queries. An attempt that is unfinished by then has no
+/// result.
 const ALL_WITHIN: Duration = Duration::from_millis(1_700);
-/// Tries of one query at once.
+/// Maximum number of concurrent attempts in one test.
 const AT_ONCE: usize = 256;
-/// Connections that should find the same endpoint.
+/// Number of connections in a session affinity test, which must all reach the same endpoint.
 const STAYS: usize = 4;
-/// What a datagram says.
+/// The payload of a UDP test datagram.
 const WORDS: &[u8] = b"fairlead connectivity test\n";
 
-/// A connection that was tried, as the kernel's table of flows may know it.
+/// The outcome of one connection, with the key to look it up in conntrack.
 struct Tried {
     outcome: Outcome,
     flow: Option<Asked>,
 }
 
-/// What one task came to, before the table was read.
+/// The result of one [`Task`] before its flows are looked up in conntrack.
 enum Came {
     Once(Tried),
     Often(Vec<Tried>),
@@ -41,16 +44,16 @@ enum Came {
     Nothing,
 }
 
-/// Tries everything; what came, in the order of the attempts, and how long it took, microseconds. Blocks.
+/// Runs all attempts and returns, in the same order, each one's observation and duration in microseconds. Blocks.
 ///
 /// # Errors
-/// The namespace can't be entered, or nothing can be started.
+/// Returns an error if the network namespace cannot be entered or the runtime cannot be started.
 pub fn all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Seen, u64)>, String> {
     let is_question = |attempt: &Attempt| matches!(attempt.task, Task::Ask { .. });
     let dials = in_namespace(namespace, || here(attempts, |attempt| !is_question(attempt)));
     let dials = dials.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
     let questions = here(attempts, is_question).map_err(|error| error.to_string())?;
-    // One after the other: both were given nothing for what is the other's.
+    // Each phase returns no result for the attempts of the other phase, so merge the two.
     let came = dials.into_iter().zip(questions).map(|(dial, question)| match dial.0 {
         Came::Nothing => question,
         _ => dial,
@@ -63,7 +66,7 @@ pub fn all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Seen, 
         let by = match (tried.flow, &mut found) {
             (None, _) => By::Nobody,
             (Some(_), None) => By::Unknown,
-            // A flow that is answered from where it went was translated by nobody.
+            // If replies come from the original destination, no rule translated the flow.
             (Some(flow), Some(found)) => {
                 found.next().flatten().filter(|endpoint| *endpoint != flow.to).map_or(By::Nobody, By::Endpoint)
             }
@@ -93,7 +96,7 @@ fn flows(came: &Came) -> Vec<Asked> {
     }
 }
 
-/// Does those that are chosen, on this thread or in its namespace.
+/// Runs the attempts that `is_selected` accepts, in the calling thread's network namespace. The others get no result.
 fn here<'a>(attempts: &'a [Attempt], chosen: impl Fn(&Attempt) -> bool + Sync) -> io::Result<Vec<(Came, u64)>> {
     let chosen = &chosen;
     let work = || -> io::Result<Vec<(Came, u64)>> {
@@ -110,9 +113,9 @@ fn here<'a>(attempts: &'a [Attempt], chosen: impl Fn(&Attempt) -> bool + Sync) -
             stream::iter(attempts).map(one).buffered(AT_ONCE).collect::<Vec<_>>().await
         }))
     };
-    // A thread of its own, in this one's namespace: this one may be a runtime's.
+    // The caller may be on a runtime thread, where `block_on` panics. A new thread inherits the caller's namespace.
     let joined = std::thread::scope(|scope| scope.spawn(work).join());
-    joined.unwrap_or_else(|_| Err(io::Error::other("its thread panicked")))
+    joined.unwrap_or_else(|_| Err(io::Error::other("the connectivity test thread panicked")))
 }
 
 async fn task(attempt: &Attempt) -> Came {
@@ -146,16 +149,16 @@ fn outcome(error: &io::Error) -> Outcome {
     }
 }
 
-/// A socket that knows its own address while it connects: without that its flow can't be found.
+/// Starts a non-blocking connect and returns the socket with its local address, which the conntrack lookup needs.
 fn socket(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
     let socket = Socket::new(Domain::for_address(to), kind, None)?;
     socket.set_nonblocking(true)?;
     match socket.connect(&to.into()) {
-        // EINPROGRESS has no kind of its own.
+        // EINPROGRESS has no stable `ErrorKind`.
         Err(error) if error.raw_os_error() != Some(nix::errno::Errno::EINPROGRESS as i32) => return Err(error),
         _ => {}
     }
-    let from = socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("it has no address"))?;
+    let from = socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))?;
     Ok((socket, from))
 }
 
@@ -167,7 +170,7 @@ async fn connection(to: SocketAddr) -> io::Result<Tried> {
         Ok(Err(error)) => outcome(&error),
         Ok(Ok(())) => match stream.take_error() {
             Ok(None) if stream.peer_addr().is_ok() => Outcome::Answered,
-            Ok(None) => Outcome::Failed("it neither opened nor failed".to_owned()),
+            Ok(None) => Outcome::Failed("the socket is not connected but reported no error".to_owned()),
             Ok(Some(error)) | Err(error) => outcome(&error),
         },
     };
@@ -181,7 +184,8 @@ async fn datagram(to: SocketAddr) -> io::Result<Tried> {
     let exchange = async {
         let mut answer = [0; 64];
         loop {
-            // A host's own datagram that its rules refuse or drop is not permitted; whether it was refused is heard after.
+            // If a local rule rejects or drops the datagram, `send` fails with EPERM. A rejection may show up later, in
+            // `recv`.
             match socket.send(WORDS).await {
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => stopped = true,
                 sent => drop(sent?),
@@ -203,17 +207,17 @@ async fn datagram(to: SocketAddr) -> io::Result<Tried> {
 
 async fn ask(server: &str, name: &str, kind: Kind) -> Result<Reply, String> {
     let found = tokio::net::lookup_host(server).await.map_err(|error| format!("{server}: {error}"))?.next();
-    let at = found.ok_or_else(|| format!("{server} has no address"))?;
+    let at = found.ok_or_else(|| format!("{server} did not resolve to an address"))?;
     resolve(at, (name, kind), WITHIN).await
 }
 
-/// Asks a DNS server one question, by UDP; again if nothing comes.
+/// Sends one query to a DNS server over UDP, and resends it until a reply arrives or `time_limit` elapses.
 ///
 /// # Errors
-/// Why there is no reply, a sentence.
+/// Returns a message if the name is invalid, the socket fails or no reply arrives in time.
 pub async fn resolve(at: SocketAddr, (name, kind): (&str, Kind), within: Duration) -> Result<Reply, String> {
     let id = rand::random();
-    let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is no name"))?;
+    let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is not a valid DNS name"))?;
     let exchange = async {
         let (socket, _) = socket(at, Type::DGRAM)?;
         let socket = UdpSocket::from_std(socket.into())?;
@@ -236,7 +240,7 @@ pub async fn resolve(at: SocketAddr, (name, kind): (&str, Kind), within: Duratio
 
 fn explained(error: &io::Error, at: SocketAddr) -> String {
     match error.kind() {
-        ErrorKind::ConnectionRefused => format!("{at} refuses: nothing listens there"),
+        ErrorKind::ConnectionRefused => format!("{at}: connection refused; no DNS server is listening there"),
         _ => format!("{at}: {error}"),
     }
 }
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_answers_refuses_and_says_nothing_is_told_apart() {
+    fn distinguishes_answered_refused_and_silent() {
         use Outcome::{Answered, Refused, Silent};
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let echo = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();

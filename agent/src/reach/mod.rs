@@ -1,8 +1,10 @@
-//! Whether services are reached from this node: connections and questions that the servers ask for, made by the agent.
+//! Connectivity tests: at a server's request, the agent checks that Services are reachable from this node.
 //!
-//! `plan` says what to try and what should come of it, by the node's own view; `dial` tries; `judge` compares; `dns` is the
-//! bytes of a question. `backlog` finds local endpoints that accept nothing. All but that and `dial` are pure.
-//! Only addresses of services are dialled, and only questions about them asked.
+//! A test has three steps. Planning derives the [`Attempt`]s and their expected results from the node's view. Dialling
+//! makes the connections and DNS queries. Evaluation compares each result with its expectation. The agent also checks
+//! for local endpoints that listen but accept no connections. Only that check and dialling do I/O.
+//!
+//! The agent connects only to Service addresses and sends DNS queries only about Services.
 
 mod backlog;
 pub mod dial;
@@ -24,13 +26,15 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
-const STALLED: &str = "listens but accepts no connections: its process hangs, or it is a published port whose container \
-                       the agent does not know (see --container-socket)";
+const STALLED: &str = "is listening but not accepting connections: its process is hung, or it is a published port of a container \
+     that the agent has not discovered (see --container-socket)";
 
-/// Tries what was planned, and says how much was left out; blocks, for less than 4 s.
+/// Runs the planned attempts and returns their results. `left_out`, the number of attempts that exceeded the limits, is
+/// copied to the response. Blocks for less than 4 s.
 ///
 /// # Errors
-/// What kept it from trying anything.
+/// Returns an error if the test cannot run, for example because the kernel's rules cannot be read or the network
+/// namespace cannot be entered.
 pub fn test(
     (attempts, left_out): (Vec<Attempt>, u32),
     node_ips: &[IpAddr],
@@ -49,7 +53,7 @@ pub fn test(
     let stalled = in_namespace(namespace, || backlog::stalled(&local)).map_err(|error| error.to_string())?;
     let results = attempts.iter().zip(tried).map(|(attempt, (seen, took_us))| {
         let seen = match &attempt.task {
-            Task::Follow { .. } => ways.next().map_or(Seen::Nothing, |ways| Seen::Followed(ways.kernel.ends)),
+            Task::Follow { .. } => ways.next().map_or(Seen::Nothing, |trace| Seen::Followed(trace.kernel.ends)),
             _ => match tcp_endpoints(attempt).find(|endpoint| stalled.contains(endpoint)) {
                 Some(endpoint) => Seen::Dialled(Outcome::Failed(format!("{endpoint} {STALLED}")), By::Unknown),
                 None => seen,
@@ -60,7 +64,7 @@ pub fn test(
     Ok(ReachAnswer { results: results.collect(), left_out })
 }
 
-/// The endpoints that a TCP connection of this attempt may reach.
+/// Returns the endpoints that this attempt's TCP connection may reach.
 fn tcp_endpoints(attempt: &Attempt) -> impl Iterator<Item = SocketAddr> {
     let endpoints = match (&attempt.task, &attempt.expect) {
         (Task::Dial { protocol: Protocol::Tcp, .. }, Expect::Reaches(endpoints)) => Some(endpoints),

@@ -1,7 +1,7 @@
-//! What to try of services, and what should come of it by the node's own view. Pure.
+//! Plans a connectivity test: derives the attempts and their expected results from the node's view. Does no I/O.
 //!
-//! The node is the client: its traffic to a ClusterIP obeys the internal policy, its traffic to external addresses and to
-//! its own NodePorts reaches every endpoint, and at another node's NodePort it is a stranger.
+//! The node is the client. Its traffic to a ClusterIP follows the internal traffic policy, and its traffic to external
+//! addresses and to its own NodePorts can reach every endpoint. At another node's NodePort it is an external client.
 
 use crate::plan::service::{Backend, PortPlan, Protocol, ports};
 use crate::plan::trace::{Ends, Packet};
@@ -12,84 +12,85 @@ use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Connections of one query, and questions: more are left out, and said to be.
+/// Maximum number of connection attempts and of DNS queries in one test. The rest are left out and counted.
 const MOST: (usize, usize) = (256, 384);
-/// Other nodes whose NodePorts one node tries: those after it in the order of names, so that each is tried by some.
+/// Maximum number of other nodes whose NodePorts a node tests. It takes those that follow it in name order, so that
+/// every node is tested by some other node.
 const OTHERS: usize = 8;
 
-/// What to do.
+/// The action of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Connect, or send a datagram.
+    /// Opens a TCP connection or sends a UDP datagram.
     Dial {
-        /// How.
+        /// The transport protocol.
         protocol: Protocol,
-        /// Where.
+        /// The destination.
         to: SocketAddr,
     },
-    /// The same a few times.
+    /// Dials several times to test session affinity.
     Stay {
-        /// How.
+        /// The transport protocol.
         protocol: Protocol,
-        /// Where.
+        /// The destination.
         to: SocketAddr,
     },
-    /// Follow a packet that can't be sent from here through the rules that the kernel holds.
+    /// Traces a hairpin packet through the kernel's rules, because the agent cannot send it.
     Follow {
-        /// From an endpoint to its service.
+        /// A packet from an endpoint to its own Service.
         packet: Packet,
-        /// The endpoint.
+        /// The endpoint that sends the packet.
         itself: SocketAddr,
     },
-    /// Ask a DNS server.
+    /// Sends a DNS query.
     Ask {
-        /// host:port.
+        /// The DNS server, as `host:port`.
         server: String,
-        /// Name asked for.
+        /// The name to query.
         name: String,
-        /// Type asked for.
+        /// The record type to query.
         kind: Kind,
     },
-    /// Nothing; a sentence says why.
+    /// Skips the attempt for the given reason.
     Skip(&'static str),
 }
 
-/// What should come of it.
+/// The expected result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Expect {
-    /// One of these endpoints is reached.
+    /// The traffic reaches one of these endpoints.
     Reaches(BTreeSet<SocketAddr>),
-    /// Somebody answers; who can't be seen from here.
+    /// The traffic is answered. This node cannot see which endpoint answers.
     Answered,
-    /// It is refused.
+    /// The traffic is refused, because the Service has no endpoints.
     Refused,
-    /// It is lost.
+    /// The traffic is dropped, because the traffic policy excludes every endpoint.
     Lost,
-    /// The same endpoint each time.
+    /// Every connection reaches the same endpoint.
     Same,
-    /// Who reaches itself is masqueraded.
+    /// A packet that is forwarded back to its sender is masqueraded.
     Masqueraded,
-    /// These records at least, and none but the others.
+    /// The DNS answer has every record in the first set, and no record outside the second.
     Records(BTreeSet<Record>, BTreeSet<Record>),
 }
 
-/// One thing to try.
+/// One check in a connectivity test.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attempt {
-    /// `namespace/name`, with `:port` for a named port.
+    /// The Service, as `namespace/name`, with `:port` for a named port.
     pub service: String,
-    /// ClusterIP, External, NodePort, Affinity, Hairpin or DNS.
+    /// The kind of check: `ClusterIP`, `External`, `NodePort`, `Affinity`, `Hairpin` or `DNS`.
     pub kind: &'static str,
-    /// What is tried, in words.
+    /// A human-readable description of the target.
     pub target: String,
-    /// What to do.
+    /// The action to perform.
     pub task: Task,
-    /// What should come of it.
+    /// The expected result.
     pub expect: Expect,
 }
 
 impl Attempt {
-    /// The packet to follow, if it is one of that kind.
+    /// Returns the packet to trace, if this is a hairpin check.
     #[must_use]
     pub fn packet(&self) -> Option<&Packet> {
         match &self.task {
@@ -99,48 +100,48 @@ impl Attempt {
     }
 }
 
-/// Who took a connection, by the kernel's table of flows.
+/// The endpoint that received a connection, according to conntrack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum By {
-    /// This endpoint.
+    /// The connection was translated to this endpoint.
     Endpoint(SocketAddr),
-    /// There is no such flow.
+    /// The flow is not in the table, or no rule translated it.
     Nobody,
-    /// The table can't be read.
+    /// The conntrack table cannot be read.
     Unknown,
 }
 
-/// How a connection ended.
+/// The outcome of one connection or datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It opened; a datagram was answered.
+    /// The connection was established, or the datagram got a response.
     Answered,
-    /// Refused.
+    /// The connection or datagram was refused.
     Refused,
-    /// A rule of this host lets no such datagram out: refused and lost ones look the same to who sends them.
+    /// A rule on this host blocked the datagram. The sender cannot tell a reject from a drop.
     Stopped,
-    /// Nothing came within a second.
+    /// There was no response within a second.
     Silent,
-    /// Something else.
+    /// Another error occurred.
     Failed(String),
 }
 
-/// What came.
+/// The observed result of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq)]
 pub enum Seen {
-    /// Of a connection.
+    /// The result of a [`Task::Dial`].
     Dialled(Outcome, By),
-    /// Of several.
+    /// The result of each connection of a [`Task::Stay`].
     Stayed(Vec<(Outcome, By)>),
-    /// Of a packet.
+    /// The possible outcomes of the packet that a [`Task::Follow`] traced.
     Followed(Ends),
-    /// Of a question.
+    /// The reply to the DNS query of a [`Task::Ask`], or why there was none.
     Told(Result<Reply, String>),
-    /// There was no time for it.
+    /// There is no result: the attempt was skipped or missed the deadline.
     Nothing,
 }
 
-/// What a query asks for; beside it, how many were too many.
+/// Returns the attempts for a query, and the number that were left out because they exceed the limits.
 #[must_use]
 pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Attempt>, u32) {
     let zone = crate::plan::compile::zone(view, facts);
@@ -191,7 +192,7 @@ fn bounded(all: Vec<Attempt>) -> (Vec<Attempt>, u32) {
     (kept, left_out)
 }
 
-/// The nodes after this one.
+/// Returns the nodes that follow this one in name order, wrapping around.
 fn others<'a>(facts: &NodeFacts, query: &'a ReachQuery) -> impl Iterator<Item = &'a String> {
     let names: BTreeSet<&String> = query.nodes.iter().filter(|name| **name != facts.node_name).collect();
     let (before, after): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| **name < facts.node_name);
@@ -202,11 +203,11 @@ fn set(backends: &[Backend]) -> BTreeSet<SocketAddr> {
     backends.iter().map(|backend| backend.address).collect()
 }
 
-/// What should come of traffic that may reach these endpoints only.
+/// Returns the expected result for traffic that may reach only `backends`.
 fn reaches(plan: &PortPlan, backends: &[Backend]) -> Expect {
     match (backends.is_empty(), plan.has_endpoints) {
         (false, _) => Expect::Reaches(set(backends)),
-        // Policy keeps them out.
+        // The Service has endpoints, but the traffic policy excludes them all.
         (true, true) => Expect::Lost,
         (true, false) => Expect::Refused,
     }
@@ -214,7 +215,7 @@ fn reaches(plan: &PortPlan, backends: &[Backend]) -> Expect {
 
 fn dial(plan: &PortPlan, (kind, to): (&'static str, SocketAddr), (place, expect): (&str, Expect)) -> Attempt {
     let task = match plan.protocol {
-        Protocol::Sctp => Task::Skip("SCTP is not tried"),
+        Protocol::Sctp => Task::Skip("SCTP is not tested"),
         protocol => Task::Dial { protocol, to },
     };
     let target = format!("{to}/{}{place}", plan.protocol.name());
@@ -235,9 +236,9 @@ fn cluster_ips(plan: &PortPlan) -> Vec<Attempt> {
     attempts
 }
 
-/// Source ranges may or may not admit a node.
+/// Skips the attempt if the Service has source ranges, which may or may not include this node.
 fn guarded(plan: &PortPlan, attempt: Attempt) -> Attempt {
-    let task = if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("source ranges guard it") };
+    let task = if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("restricted by loadBalancerSourceRanges") };
     Attempt { task, ..attempt }
 }
 
@@ -260,7 +261,7 @@ fn own_node_ports(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<Att
     own.map(at).collect()
 }
 
-/// `plan` is as the other node has it.
+/// Plans a connection to another node's NodePort. `plan` must be computed from that node's point of view.
 fn other_node_port(plan: &PortPlan, (name, ip): (&str, IpAddr)) -> Option<Attempt> {
     let to = SocketAddr::new(ip, plan.node_port?);
     let expect = match reaches(plan, plan.outside()) {
@@ -270,7 +271,8 @@ fn other_node_port(plan: &PortPlan, (name, ip): (&str, IpAddr)) -> Option<Attemp
     Some(guarded(plan, dial(plan, ("NodePort", to), (&format!(" at {name}"), expect))))
 }
 
-/// A pod that is led back to itself must not see its own address as the client's. Packets of pods can't be sent from here.
+/// Plans the hairpin checks: a pod whose traffic is forwarded back to it must not see its own address as the source.
+/// The agent cannot send packets as a pod, so they are traced instead.
 fn hairpins(plan: &PortPlan, (service, facts): (&ServiceView, &NodeFacts), family: Family) -> Vec<Attempt> {
     let Some(ip) = plan.cluster_ips.first().filter(|_| plan.protocol != Protocol::Sctp) else { return Vec::new() };
     let is_here = |endpoint: &Endpoint| endpoint.node_name == facts.node_name;
@@ -293,7 +295,7 @@ fn hairpins(plan: &PortPlan, (service, facts): (&ServiceView, &NodeFacts), famil
     own.take(2).map(follow).collect()
 }
 
-/// What the names of a service with a VIP lead to.
+/// Plans the DNS queries for a Service with a ClusterIP: its A, AAAA, SRV and PTR records.
 fn names(item: &ServiceItem, query: &ReachQuery) -> Vec<Attempt> {
     let full = full_name((&item.namespace, &item.name), query);
     let vips: BTreeSet<IpAddr> = item.cluster_ips.iter().filter_map(|text| text.parse().ok()).collect();
@@ -313,7 +315,7 @@ fn names(item: &ServiceItem, query: &ReachQuery) -> Vec<Attempt> {
     questions(&format!("{}/{}", item.namespace, item.name), &wanted, query)
 }
 
-/// What the name of a headless service leads to, by the word of the server that asks.
+/// Plans the DNS queries for a headless Service. The expected addresses come from the server that requested the test.
 fn headless_name(service: &HeadlessService, query: &ReachQuery) -> Vec<Attempt> {
     let name = NamespacedName::parse(&service.service);
     let read = |texts: &[String]| texts.iter().filter_map(|text| text.parse::<IpAddr>().ok()).collect::<BTreeSet<_>>();
@@ -327,10 +329,10 @@ fn full_name((namespace, name): (&str, &str), query: &ReachQuery) -> String {
     format!("{name}.{namespace}.svc.{}", query.domain).to_lowercase()
 }
 
-/// A question: a name, a kind of record, and what should come of it.
+/// A DNS question (name and record type) with its expected answer.
 type Question = (String, Kind, Expect);
 
-/// Questions for the addresses of a name: those that it has at least, and those that it has at most.
+/// Returns the A and AAAA questions for a name. Each answer must have the `required` addresses and only `allowed` ones.
 fn addresses(full: &str, (least, most): (&BTreeSet<IpAddr>, &BTreeSet<IpAddr>)) -> Vec<Question> {
     let ask = |(kind, family): (Kind, Family)| {
         let of = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Record> {
@@ -342,7 +344,7 @@ fn addresses(full: &str, (least, most): (&BTreeSet<IpAddr>, &BTreeSet<IpAddr>)) 
     [(Kind::A, Family::V4), (Kind::Aaaa, Family::V6)].into_iter().filter_map(ask).collect()
 }
 
-/// Each question to each DNS server.
+/// Plans one attempt for each question at each DNS server.
 fn questions(service: &str, wanted: &[Question], query: &ReachQuery) -> Vec<Attempt> {
     if query.domain.is_empty() {
         return Vec::new();
@@ -434,7 +436,7 @@ mod tests {
         }
     }
 
-    /// Every attempt as one line.
+    /// Plans a test and renders each attempt as one line.
     fn planned(view: &NodeView) -> Vec<String> {
         let (attempts, left_out) = plan(view, &facts("n1"), &query());
         assert_eq!(left_out, 0);
@@ -453,7 +455,7 @@ mod tests {
     ];
 
     #[test]
-    fn what_is_tried_is_what_the_view_promises() {
+    fn plans_attempts_from_view() {
         let both = || vec![endpoint("10.244.1.2", "n1"), endpoint("10.244.2.2", "n2")];
         let plain = planned(&view(|_| {}, both()));
         assert_eq!(plain[0], "ClusterIP 10.96.0.10:80/tcp => 10.244.1.2:8080, 10.244.2.2:8080");
@@ -471,7 +473,7 @@ mod tests {
         let ports = planned(&view(node_port, both()));
         assert_eq!(ports[1], "NodePort 10.0.0.1:30080/tcp here => 10.244.1.2:8080, 10.244.2.2:8080");
         assert_eq!(ports[3], "NodePort 10.0.0.2:30080/tcp at n2 => Answered");
-        // At another node the node is a stranger.
+        // At another node's NodePort, this node is an external client.
         let local = planned(&view(
             |item| {
                 node_port(item);
@@ -484,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn a_headless_service_is_tried_by_its_name_though_no_node_programs_it() {
+    fn headless_service_is_tested_by_dns_only() {
         let service = HeadlessService {
             service: "default/peers".into(),
             ready: vec!["10.244.1.2".into()],
@@ -501,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_are_left_out_and_counted() {
+    fn attempts_over_limit_are_left_out_and_counted() {
         let many = |item: &mut ServiceItem| {
             let port = item.ports[0].clone();
             item.ports = (0..300).map(|at| ServicePort { port: 1_000 + at, ..port.clone() }).collect();
@@ -512,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_tries_those_after_it() {
+    fn tests_following_nodes_in_name_order() {
         let names: Vec<String> = (1..=12).map(|at| format!("n{at:02}")).collect();
         let query = ReachQuery { nodes: names, ..ReachQuery::default() };
         let tried: Vec<&String> = others(&facts("n10"), &query).collect();

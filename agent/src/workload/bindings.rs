@@ -1,4 +1,5 @@
-//! A container's port bindings: the address and ports at which its pod is registered, and where the engine forwards them. Pure.
+//! Interprets a container's port bindings: the address and ports at which its pod is registered, and where the engine
+//! forwards them. Does no I/O.
 
 use crate::plan::Family;
 use crate::plan::published::PublishedPort;
@@ -8,7 +9,7 @@ use crate::workload::form::Port;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-/// Where a pod is registered.
+/// The address at which a pod is registered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Location {
     /// At the node's address. The family is set if the ports are not published in both.
@@ -17,20 +18,20 @@ pub enum Location {
     Address(IpAddr),
 }
 
-/// Chooses one location at which all of a pod's ports are published, and returns it with the host ports. `named` is the
-/// ports in the container's labels; if it is empty, all published ports are used.
+/// Chooses one location at which all of a pod's ports are published, and returns it with the host ports. `declared` is
+/// the ports in the container's labels; if it is empty, all published ports are used.
 ///
 /// # Errors
-/// A port is not published, or the ports have no address in common.
+/// Returns an error if a port is not published, or if the ports have no address in common.
 pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Vec<Port>), String> {
     let wanted = wanted(published, named);
     if wanted.is_empty() {
-        let fix = "-p 8080:80, or --network host and the label fairlead.io/port";
-        return Err(format!("it publishes no port on an address of the host: {fix}"));
+        let fix = "use -p 8080:80, or --network host and the label fairlead.io/port";
+        return Err(format!("the container publishes no port on a non-loopback host address: {fix}"));
     }
     if let Some(Port { port, .. }) = wanted.iter().find(|port| bindings(published, port).next().is_none()) {
-        let fix = format!("-p 8080:{port}, or --network host");
-        return Err(format!("label fairlead.io/port: {port} is not published on an address of the host: {fix}"));
+        let fix = format!("use -p 8080:{port}, or --network host");
+        return Err(format!("label fairlead.io/port: {port} is not published on a non-loopback host address: {fix}"));
     }
     let addresses = wanted.iter().flat_map(|port| bindings(published, port)).map(|binding| binding.ip());
     let addresses: BTreeSet<IpAddr> = addresses.collect();
@@ -40,8 +41,8 @@ pub fn register(published: &[Published], named: &[Port]) -> Result<(Location, Ve
     locations.find_map(|location| Some((location, ports_at(published, &wanted, location)?))).ok_or_else(|| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         format!(
-            "its ports are published on different addresses ({}) and a pod has only one: publish them on the same \
-             address, or select some with the label fairlead.io/port",
+            "the container's ports are published on different addresses ({}), but a pod has only one: publish \
+                 them on the same address, or select ports with the label fairlead.io/port",
             addresses.join(", ")
         )
     })
@@ -62,7 +63,7 @@ fn wanted(published: &[Published], named: &[Port]) -> Vec<Port> {
     all.into_iter().map(|(port, protocol)| Port { port, protocol, ..Port::default() }).collect()
 }
 
-/// The bindings that other hosts can reach.
+/// Returns the bindings that other hosts can reach.
 fn reachable(published: &[Published]) -> impl Iterator<Item = &Published> {
     published.iter().filter(|binding| !binding.ip().is_loopback() && binding.outside != 0)
 }
@@ -90,7 +91,7 @@ fn ports_at(published: &[Published], wanted: &[Port], location: Location) -> Opt
     wanted.iter().map(host_port).collect()
 }
 
-/// Returns each binding with the container address of its family that it leads to.
+/// Returns each binding with the container address, in the same family, that it is forwarded to.
 pub fn forwarded(container: &Container) -> impl Iterator<Item = PublishedPort> {
     reachable(&container.published).filter(|_| !container.host_network).filter_map(|binding| {
         let ip = container.addresses.iter().find(|ip| Family::of(**ip) == Family::of(binding.ip()))?;
@@ -107,7 +108,7 @@ pub fn forwarded(container: &Container) -> impl Iterator<Item = PublishedPort> {
 mod tests {
     use super::*;
 
-    /// Parses `ADDRESS:HOSTPORT=PORT` words.
+    /// Parses space-separated `ADDRESS:HOSTPORT=PORT` bindings.
     fn published(text: &str) -> Vec<Published> {
         let binding = |word: &str| {
             let (host, inside) = word.split_once('=').unwrap();
@@ -123,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_registered_where_all_its_ports_are_published() {
+    fn chooses_location_that_publishes_all_ports() {
         let at = |address: &str| Location::Address(address.parse().unwrap());
         let (v4, v6) = (Location::Node(Some(Family::V4)), Location::Node(Some(Family::V6)));
         for (bindings, location, host_ports) in [
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_label_selects_among_the_published_addresses() {
+    fn address_label_selects_published_address() {
         let bindings = published("10.0.0.5:1=80 [fd00::5]:2=80 0.0.0.0:3=80");
         assert_eq!(register_at(&bindings, &[], "fd00::5".parse().unwrap()).unwrap()[0].published, 2);
         assert_eq!(register_at(&bindings, &[], "10.88.0.2".parse().unwrap()), None);

@@ -1,4 +1,4 @@
-//! A container with labels, as a workload. Pure: what podman's and docker's API says of it, and what follows from that.
+//! Converts a labelled Podman or Docker container to a [`Workload`]. Does no I/O.
 
 #[doc(hidden)]
 pub use crate::compat::workload;
@@ -10,73 +10,73 @@ use crate::workload::local;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Labels of ours begin so.
+/// The prefix of Fairlead's container labels.
 const PREFIX: &str = "fairlead.io/";
-/// The one that every workload needs.
+/// The label that names a workload. It is required.
 const NAME: &str = "fairlead.io/name";
 
-/// What the API says of a container.
+/// A container, as the engine's API describes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Container {
-    /// Its id.
+    /// The container's ID.
     pub id: String,
-    /// Its name.
+    /// The container's name.
     pub name: String,
-    /// Its image.
+    /// The container's image.
     pub image: String,
-    /// All its labels.
+    /// All of the container's labels.
     pub labels: BTreeMap<String, String>,
-    /// `State.Status`: running, exited and so on.
+    /// `State.Status`: `running`, `exited` and so on.
     pub status: String,
-    /// `State.Health.Status`; empty = it has no check of its own.
+    /// `State.Health.Status`; empty if the container has no health check.
     pub health: String,
     /// `State.StartedAt`.
     pub started: String,
-    /// It was told to stop, and hasn't yet.
+    /// Whether the container has received its stop signal but is still running.
     pub is_stopping: bool,
-    /// It lives in the host's network.
+    /// Whether the container uses the host's network.
     pub host_network: bool,
-    /// The signal that stops it.
+    /// The number of the container's stop signal.
     pub stop_signal: i64,
-    /// Seconds that it gets to stop.
+    /// The container's stop timeout, in seconds.
     pub stop_seconds: i64,
-    /// Ports that are published on the host.
+    /// The ports that are published on the host.
     pub published: Vec<Published>,
-    /// The container's addresses that published ports lead to, at most one per family.
+    /// The container addresses that published ports are forwarded to, at most one per family.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A published port.
+/// A container port that is published on the host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Published {
-    /// Within the container.
+    /// The container port.
     pub inside: u16,
-    /// `TCP`, `UDP` or `SCTP`, in either case.
+    /// `TCP`, `UDP` or `SCTP`, in upper or lower case.
     pub protocol: String,
-    /// On the host.
+    /// The host port.
     pub outside: u16,
-    /// Address of the host; `0.0.0.0` and `::` mean every address of that family, and empty means `0.0.0.0`.
+    /// The host address. `0.0.0.0` and `::` mean every address of that family, and empty means `0.0.0.0`.
     pub address: String,
 }
 
 impl Published {
-    /// The address of the host.
+    /// Returns the host address.
     #[must_use]
     pub fn ip(&self) -> IpAddr {
         self.address.parse().unwrap_or(IpAddr::from([0; 4]))
     }
 }
 
-/// One of these labels makes a container a workload.
+/// Returns whether a container with these labels is a workload: any `fairlead.io/` label makes it one.
 #[must_use]
 pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
     labels.keys().any(|label| label.starts_with(PREFIX))
 }
 
-/// The workload that a container is, by its labels.
+/// Builds the workload that a container's labels declare.
 ///
 /// # Errors
-/// What is wrong with them, in one line.
+/// Returns a one-line message if the labels are invalid or the ports are not published suitably.
 pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
     let mut short = Short::named(String::new());
     for (label, value) in &container.labels {
@@ -110,9 +110,10 @@ pub fn to_workload(container: &Container, origin: String) -> Result<Workload, St
     container.image.clone_into(&mut short.image);
     short.termination_grace_period_seconds.get_or_insert(container.stop_seconds);
     let form = Form { family, ..short.form()? };
-    // An image has labels, too, and nobody who starts one means to run its commands on the host.
+    // Containers inherit labels from their image, and starting an image must not let it run commands on the host.
     if !local::commands(&form.pod).is_empty() {
-        return Err(format!("label {PREFIX}probe: exec is for files and units; give the container a health check"));
+        return Err(format!("label {PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
+             instead"));
     }
     Ok(Workload { origin, form, state: state(container), run: run(container) })
 }
@@ -123,24 +124,24 @@ pub fn has_process(status: &str) -> bool {
     matches!(status, "running" | "healthy" | "unhealthy" | "starting" | "paused" | "stopping")
 }
 
-/// What a container does.
+/// Maps a container's status and health to a [`WorkloadState`].
 #[must_use]
 pub fn state(container: &Container) -> State {
     match container.status.as_str() {
         "running" | "healthy" | "unhealthy" | "starting" if container.is_stopping => State::Stopping,
         "running" | "healthy" | "unhealthy" | "starting" => State::Running(match container.health.as_str() {
-            "unhealthy" => Some("the container's own check says that it is unhealthy".to_owned()),
-            "starting" => Some("the container's own check has not succeeded yet".to_owned()),
+            "unhealthy" => Some("the container's health check reports unhealthy".to_owned()),
+            "starting" => Some("the container's health check has not succeeded yet".to_owned()),
             _ => None,
         }),
         "paused" => State::Running(Some("the container is paused".to_owned())),
-        "restarting" => State::Running(Some("the container waits for its restart".to_owned())),
+        "restarting" => State::Running(Some("the container is waiting to restart".to_owned())),
         "stopping" | "removing" => State::Stopping,
         _ => State::Stopped,
     }
 }
 
-/// A restarted container keeps its id.
+/// Returns the container's run ID. It includes the start time, because a restarted container keeps its ID.
 fn run(container: &Container) -> String {
     let id: String = container.id.chars().take(12).collect();
     format!("{id}@{}", container.started)
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn published_ports_are_reached_at_the_nodes_address() {
+    fn registers_published_ports_and_rejects_invalid_labels() {
         let ports = |container: &Container| {
             let spec = spec(container).unwrap();
             let port = |one: &fairlead_proto::v1::ContainerPort| (one.name.clone(), one.container_port, one.host_port);
@@ -209,18 +210,18 @@ mod tests {
         );
         assert!(
             said(&|it| drop(it.labels.insert("fairlead.io/prot".into(), "81".into())))
-                .contains("fairlead.io/prot is not known")
+                .contains("fairlead.io/prot is not a known key")
         );
         assert!(said(&|it| drop(it.labels.remove(NAME))).contains("fairlead.io/name is missing"));
         assert!(
             said(&|it| drop(it.labels.insert("fairlead.io/probe".into(), "exec:/bin/x".into())))
-                .contains("exec is for files and units")
+                .contains("exec probes are only allowed in files and units")
         );
         assert!(is_workload(&web().labels) && !is_workload(&labels(&[("a", "b")])));
     }
 
     #[test]
-    fn a_port_published_on_one_address_is_registered_there() {
+    fn port_published_on_one_address_is_registered_there() {
         for address in ["10.0.0.5", "fd00::5"] {
             let container = Container { published: vec![published(80, 8080, address)], ..web() };
             let form = to_workload(&container, "web-1".into()).unwrap().form;
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn states_follow_the_container_and_its_own_check() {
+    fn state_follows_status_and_health() {
         let state = |status: &str, health: &str, is_stopping| {
             super::state(&Container { status: status.into(), health: health.into(), is_stopping, ..web() })
         };

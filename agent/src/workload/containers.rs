@@ -1,8 +1,11 @@
-//! Containers, over podman's or docker's API socket: the workloads among them and the published ports of all. Read at every
-//! event and every so often; the list alone, more often, for podman tells of no stop that begins.
+//! Discovers containers through a Podman or Docker API socket: the workloads among them, and the published ports of
+//! all.
 //!
-//! A few requests of the API are all that is needed, so they are made here: its generated clients take only the states that
-//! docker knows, and podman has more of them (`stopping`).
+//! A full scan runs after every event and periodically. The container list alone is polled more often, because Podman
+//! sends no event when a container begins to stop.
+//!
+//! The few API requests are made directly, because generated clients accept only Docker's container states and Podman
+//! has more (`stopping`).
 
 mod responses;
 
@@ -32,28 +35,29 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Between two readings of everything.
+/// Interval between full scans.
 const EVERY: Duration = Duration::from_secs(30);
-/// Between two looks at the list, while some container is a workload.
+/// Interval at which the container list is polled while any container is a workload.
 const EVERY_LIST: Duration = Duration::from_secs(2);
-/// Events so close together are one.
+/// Delay after an event, so that a burst of events causes one scan.
 const TOGETHER: Duration = Duration::from_millis(20);
-/// First and longest wait before a socket is tried again.
+/// Initial and maximum delay before reconnecting to a socket.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How long the API may take for an answer.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Largest answer, and longest event, bytes.
+/// Timeout for a response's headers, and again for its body.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a response body.
 const ANSWER: usize = 16 << 20;
+/// Maximum size of one event.
 const EVENT: usize = 256 << 10;
-/// Containers that are looked at.
+/// Maximum number of containers that are tracked per socket.
 const CONTAINERS: usize = 1_000;
 /// Limit on the published ports of one socket that the data plane gets.
 const MAX_PUBLISHED: usize = 16_384;
 const KILL: i64 = 9;
-/// What a container that was told to stop gets beyond its own time before it counts as running again.
+/// Time beyond its stop timeout after which a container that received its stop signal counts as running again.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 
-/// Why the API can't be read.
+/// An error from a container engine's API. The first field is the socket's path.
 #[derive(Debug, thiserror::Error)]
 enum Unread {
     #[error("{0}: {1}")]
@@ -64,13 +68,13 @@ enum Unread {
     Status(String, u16, String),
     #[error("{0}: {1}")]
     Answer(String, String),
-    #[error("{0}: no answer within {limit} s", limit = LIMIT.as_secs())]
+    #[error("{0}: no response within {limit} s", limit = REQUEST_TIMEOUT.as_secs())]
     Slow(String),
-    #[error("{0}: the stream of events ended")]
+    #[error("{0}: the event stream ended")]
     Ended(String),
 }
 
-/// The API behind a socket.
+/// A client for the API at a Unix socket.
 #[derive(Clone)]
 struct Api(PathBuf);
 
@@ -79,7 +83,7 @@ impl Api {
         self.0.display().to_string()
     }
 
-    /// Asks; the connection lives as long as what is in the set.
+    /// Sends a GET request. The connection stays open until the returned [`JoinSet`] is dropped.
     async fn get(&self, path: &str, limit: Duration) -> Result<(Response<Incoming>, JoinSet<()>), Unread> {
         let asked = async {
             let stream = UnixStream::connect(&self.0).await.map_err(|error| Unread::Socket(self.name(), error))?;
@@ -98,9 +102,9 @@ impl Api {
     }
 
     async fn json(&self, path: &str) -> Result<Value, Unread> {
-        let (response, _connection) = self.get(path, LIMIT).await?;
+        let (response, _connection) = self.get(path, REQUEST_TIMEOUT).await?;
         let status = response.status();
-        let read = tokio::time::timeout(LIMIT, Limited::new(response.into_body(), ANSWER).collect()).await;
+        let read = tokio::time::timeout(REQUEST_TIMEOUT, Limited::new(response.into_body(), ANSWER).collect()).await;
         let body = read.map_err(|_| Unread::Slow(self.name()))?;
         let body = body.map_err(|error| Unread::Answer(self.name(), error.to_string()))?.to_bytes();
         if !status.is_success() {
@@ -111,7 +115,7 @@ impl Api {
         serde_json::from_slice(&body).map_err(|error| Unread::Answer(self.name(), error.to_string()))
     }
 
-    /// Like [`Self::json`], but returns null if the request is refused, as a filtering proxy may do.
+    /// Like [`Self::json`], but returns null on a 4xx status, which a filtering proxy may send.
     async fn optional_json(&self, path: &str) -> Result<Value, Unread> {
         match self.json(path).await {
             Err(Unread::Status(_, 400..500, _)) => Ok(Value::Null),
@@ -130,7 +134,7 @@ impl Api {
     }
 }
 
-/// An event of the API.
+/// An event from the `/events` stream.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct Event {
@@ -146,14 +150,15 @@ struct Actor {
     attributes: BTreeMap<String, String>,
 }
 
-/// Containers, as they are read.
+/// Tracks the containers behind one socket.
 struct Engine {
     socket: Socket,
     api: Api,
     info: EngineInfo,
-    /// Containers by id, each with its entry in the list.
+    /// Containers by ID, each with its entry in the list.
     known: BTreeMap<String, (Listed, Container)>,
-    /// Those that were told to stop: in which run, and until when that counts.
+    /// Containers that received their stop signal, by ID: the start time of the run that was signalled, and until when
+    /// it counts as stopping.
     stopping: BTreeMap<String, (String, Instant)>,
 }
 
@@ -162,7 +167,7 @@ impl Engine {
         Reading { source: self.socket.source, scope: self.socket.scope.clone(), found }
     }
 
-    /// Reads the containers: all there is to them, or what the list tells.
+    /// Scans the containers. With `full_scan`, workloads are inspected even if their list entry is unchanged.
     async fn read(&mut self, whole: bool) -> Result<Found, Unread> {
         let list = self.api.list().await?;
         let is_new = |listed: &Listed| self.known.get(&listed.id).is_none_or(|(before, _)| before != listed);
@@ -182,7 +187,8 @@ impl Engine {
         Ok(self.found())
     }
 
-    /// Returns a listed container, and inspects it only if necessary. `None` means that it has been removed since.
+    /// Returns a listed container, and inspects it only if necessary. Returns `None` if it was removed after it was
+    /// listed.
     async fn container(&self, listed: &Listed, whole: bool) -> Result<Option<Container>, Unread> {
         if let Some((_, same)) =
             self.known.get(&listed.id).filter(|(before, one)| before == listed && one.status == listed.state)
@@ -250,7 +256,7 @@ impl Engine {
         labelled.iter().chain(others.difference(&labelled)).copied().collect()
     }
 
-    /// docker tells of the signal that stops a container, and shows it as running until it has stopped.
+    /// Records a stop signal. Docker sends a `kill` event for it, but lists the container as running until it exits.
     fn note(&mut self, event: &Event) {
         let Some((_, one)) = self.known.get(&event.actor.id).filter(|_| event.action == "kill") else { return };
         let sent = event.actor.attributes.get("signal").map(|text| Value::from(text.as_str()));
@@ -262,7 +268,7 @@ impl Engine {
     }
 }
 
-/// Percent-encoded, for a query.
+/// Percent-encodes text for use in a URL.
 fn encoded(text: &str) -> String {
     let letter = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => char::from(byte).to_string(),
@@ -271,7 +277,7 @@ fn encoded(text: &str) -> String {
     text.bytes().map(letter).collect()
 }
 
-/// Reads containers until nobody listens any more.
+/// Scans the containers behind `socket` and sends the results until the receiver is dropped. Reconnects after errors.
 pub async fn follow(socket: Socket, readings: mpsc::Sender<Reading>) {
     let (source, api) = (socket.source, Api(socket.path.clone()));
     let mut engine =
@@ -284,11 +290,11 @@ pub async fn follow(socket: Socket, readings: mpsc::Sender<Reading>) {
             ended = session(&mut engine, &readings) => ended,
         };
         let Err(why) = ended else { return };
-        // podman's service ends when it idles; what was read is no older for that.
+        // Podman's API service exits when idle. That does not invalidate the last scan.
         let is_idle = matches!(why, Unread::Ended(_)) && begun.elapsed() > BACKOFF.0;
         let why = why.to_string();
         if !is_idle && said != why {
-            tracing::info!(why, %source, "containers are not looked at");
+            tracing::info!(why = why, %source, "cannot scan containers; retrying");
             said.clone_from(&why);
         }
         if !is_idle && readings.send(engine.reading(Err(why))).await.is_err() {
@@ -302,14 +308,15 @@ pub async fn follow(socket: Socket, readings: mpsc::Sender<Reading>) {
     }
 }
 
-/// One stream of events, to its end. `Ok`: nobody listens any more.
+/// Scans containers for the lifetime of one event stream. Returns `Ok` if the receiver was dropped.
 async fn session(engine: &mut Engine, readings: &mpsc::Sender<Reading>) -> Result<(), Unread> {
     if !Path::exists(&engine.api.0) {
         return Err(Unread::Socket(engine.api.name(), std::io::ErrorKind::NotFound.into()));
     }
     let api = engine.api.clone();
     let filters = serde_json::json!({"type": ["container", "network"]}).to_string();
-    // An engine may answer with the first event, and not before: it is waited for beside the readings.
+    // An engine may not send the response headers until the first event, so open the stream concurrently with the
+    // scans.
     let opened = async move { api.get(&format!("/events?filters={}", encoded(&filters)), Duration::MAX).await };
     let (news, mut events) = mpsc::channel(1);
     let mut listener = JoinSet::new();
@@ -344,7 +351,7 @@ async fn session(engine: &mut Engine, readings: &mpsc::Sender<Reading>) -> Resul
     }
 }
 
-/// Reads events line by line, until their stream ends. Commands within a container, as health checks are, are no news.
+/// Forwards events, one per line, until the stream ends. Ignores `exec_*` events, such as those of health checks.
 async fn listen(
     opened: impl Future<Output = Result<(Response<Incoming>, JoinSet<()>), Unread>>,
     news: mpsc::Sender<Event>,

@@ -1,8 +1,10 @@
-//! Which pods this node should have: what all sources say, made into one answer. Pure.
+//! Merges the state of all workload sources into the set of pods that this node should have. Does no I/O.
 //!
-//! Laws: the answer depends on what was read, never on the order of reading; of several workloads with one name that run,
-//! that of the first source counts, of files or units that with the first origin, and the others are named; containers of
-//! one engine are replicas instead; what can't be read or is wrong is *unknown*, which is never the same as gone.
+//! Invariants:
+//! - The result depends only on what was scanned, never on the order of the scans.
+//! - If running workloads have the same name, the first source wins, and among files or units the first origin. The
+//!   others are reported as conflicts. Containers of one engine become replicas instead.
+//! - A workload that is unreadable or invalid is *unknown*, which is never treated as removed.
 
 #[doc(hidden)]
 pub use crate::compat::desired;
@@ -17,99 +19,101 @@ use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Workloads of one node.
+/// Maximum number of workloads on one node.
 pub const MOST: usize = 500;
-/// How long what was read last counts while a source can't be read, milliseconds.
+/// How long the last scan of an unreadable source stays valid, in milliseconds.
 pub const PATIENCE_MS: u64 = 10 * 60 * 1_000;
 
-/// What a workload does.
+/// The lifecycle state of a workload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum State {
-    /// It runs; not ready, whatever its probe says, for the reason that is given.
+    /// The workload is running. If a reason is given, its pod is not ready regardless of its probes.
     Running(Option<String>),
-    /// It is being stopped, and ends what it has begun.
+    /// The workload is shutting down and finishing its work in flight.
     Stopping,
-    /// It doesn't run.
+    /// The workload is not running.
     Stopped,
 }
 
-/// One workload of one source.
+/// A workload that a source discovered.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
-    /// Name within its source: a file, a unit, a container.
+    /// The name of the file, unit or container that declares it.
     pub origin: String,
-    /// How it is described.
+    /// The workload's declaration.
     pub form: Form,
-    /// What it does, as far as its source can tell.
+    /// The workload's state, as far as its source can determine it.
     pub state: State,
-    /// Which run of it this is; empty where nothing tells.
+    /// The run ID, which changes when the workload restarts; empty if the source has none.
     pub run: String,
 }
 
-/// A unit that a workload may be bound to.
+/// The status of a systemd unit that a workload may be bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unit {
-    /// What it does.
+    /// The unit's state.
     pub state: State,
-    /// More of it; `None`: it was not asked for yet.
+    /// Further properties; `None` if they have not been fetched yet.
     pub details: Option<Details>,
 }
 
-/// What is asked for of units that workloads are bound to.
+/// Unit properties that are fetched only for units that workloads are bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Details {
-    /// Its invocation.
+    /// The unit's invocation ID, which serves as the run ID.
     pub run: String,
-    /// Its user; empty = root.
+    /// The unit's `User=`; empty means root.
     pub user: String,
 }
 
-/// What was read of one source.
+/// Everything that one scan of a source found.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Found {
-    /// Its workloads.
+    /// The source's workloads.
     pub workloads: Vec<Workload>,
-    /// What is wrong, by origin.
+    /// Problems, as pairs of origin and message.
     pub problems: Vec<(String, String)>,
-    /// Origins whose workloads are not known at the moment: their pods stay as they are.
+    /// Origins whose workloads cannot be determined at the moment. Their pods are left unchanged.
     pub unknown: BTreeSet<String>,
-    /// Origins that run, as workloads or not (any more), so that their pods may end gracefully; `None` = all.
+    /// Origins that are running, whether or not they are still workloads, so that their pods can terminate gracefully.
+    /// `None` means all origins.
     pub alive: Option<BTreeSet<String>>,
-    /// Every unit by its name; of systemd only.
+    /// Every unit, by name. Set only by the systemd source.
     pub units: BTreeMap<String, Unit>,
     /// Published ports of all containers, with or without labels; only for a rootful container engine.
     pub published: Option<Vec<PublishedPort>>,
-    /// Scopes of the engine's sockets that cannot be read now. Their pods stay as they are.
+    /// Scopes of the engine's sockets that cannot be read now. Their pods are left unchanged.
     pub unreadable_scopes: BTreeSet<String>,
 }
 
-/// What this agent has of one source.
+/// The agent's state for one source: its last snapshot and whether it is readable.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Word {
-    /// It is not to be looked at: nothing is found there.
+    /// Whether the source is disabled, in which case it has no workloads.
     pub off: bool,
-    /// Somebody asked for it, so that it is wrong if it can't be read.
+    /// Whether the source was configured explicitly, which makes a failure to read it a problem to report.
     pub asked: bool,
-    /// What was read last.
+    /// The last successful scan.
     pub found: Option<Found>,
-    /// Since when it can't be read, milliseconds, and why; an empty reason: it was not read yet.
+    /// The time, in milliseconds, since which the source has been unreadable, and the error. An empty error means that
+    /// the first scan has not finished.
     pub unreadable: Option<(u64, String)>,
 }
 
 impl Word {
-    /// Of a source that was not read yet.
+    /// Returns the state of a source that has not been scanned yet. `is_explicit` sets [`Self::asked`].
     #[must_use]
     pub fn unread(now_ms: u64, asked: bool) -> Self {
         Self { asked, unreadable: Some((now_ms, String::new())), ..Self::default() }
     }
 
-    /// Of a source that isn't looked at.
+    /// Returns the state of a disabled source.
     #[must_use]
     pub fn off() -> Self {
         Self { off: true, ..Self::default() }
     }
 
-    /// Takes what was read, or why nothing was.
+    /// Records the result of a scan. A failure keeps the previous snapshot.
     pub fn take(&mut self, read: Result<Found, String>, now_ms: u64) {
         match read {
             Ok(found) => {
@@ -123,57 +127,57 @@ impl Word {
         }
     }
 
-    /// It is looked at, and neither was it read yet nor did that fail.
+    /// Returns whether the source is enabled and its first scan has neither succeeded nor failed yet.
     #[must_use]
     pub fn is_awaited(&self) -> bool {
         !self.off && self.found.is_none() && self.unreadable.as_ref().is_some_and(|(_, why)| why.is_empty())
     }
 
-    /// It can't be read, and what it said last still counts.
+    /// Returns whether the source is unreadable, but for less than [`UNREADABLE_GRACE_MS`].
     #[must_use]
     pub fn is_waited_for(&self, now_ms: u64) -> bool {
         self.unreadable.as_ref().is_some_and(|(since, _)| now_ms.saturating_sub(*since) < PATIENCE_MS)
     }
 
-    /// What counts of it.
+    /// Returns the last snapshot, unless the source is disabled or has been unreadable for too long.
     #[must_use]
     pub fn counts(&self, now_ms: u64) -> Option<&Found> {
         self.found.as_ref().filter(|_| !self.off && (self.unreadable.is_none() || self.is_waited_for(now_ms)))
     }
 }
 
-/// Words of all sources.
+/// The state of every source.
 pub type Words = BTreeMap<Source, Word>;
 
-/// A pod that should be there.
+/// The desired pod of one workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wanted {
-    /// As it is to be written.
+    /// The pod to write.
     pub pod: Pod,
-    /// Where it was found.
+    /// The source that declares the workload.
     pub source: Source,
-    /// Name within its source.
+    /// The name of the file, unit or container that declares the workload.
     pub origin: String,
-    /// What the workload does.
+    /// The workload's state.
     pub state: State,
-    /// Which run of it this is.
+    /// The workload's run ID.
     pub run: String,
-    /// Who its exec probe runs as; empty = nobody.
+    /// The user that its `exec` probes run as; empty if there is none.
     pub user: String,
-    /// The unit that it is, or is bound to.
+    /// The systemd unit that declares the workload or that it is bound to.
     pub unit: Option<String>,
-    /// As in [`Form::family`].
+    /// The only address family in which its ports are published, if they are not published in both.
     pub family: Option<Family>,
 }
 
-/// Something that somebody has to see to.
+/// A problem with a workload or source that an operator must fix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
-    /// Where.
+    /// The affected source.
     pub source: Source,
-    /// Name within the source; empty = the source itself.
+    /// The affected file, unit or container; empty if the problem is with the source itself.
     pub origin: String,
-    /// What is wrong, and what becomes of it.
+    /// A message that describes the problem and its consequence.
     pub what: String,
 }
 
@@ -192,25 +196,25 @@ impl std::fmt::Display for Problem {
     }
 }
 
-/// What becomes of a pod that no workload stands for.
+/// The reason why an existing pod has no workload, which decides what happens to the pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Absent {
-    /// Nothing is known: it stays.
+    /// The workload's state is unknown. The pod is left unchanged.
     Unknown,
-    /// What it stood for goes on: it ends gracefully.
+    /// The workload is no longer declared but may still be running. The pod terminates gracefully.
     TakenOut,
-    /// What it stood for is gone: so is it.
+    /// The unit or container has stopped or no longer exists. The pod is deleted immediately.
     Dead,
 }
 
-/// The answer.
+/// The desired pods of this node, with the problems found while computing them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Desired {
-    /// Pods that should be there, or should not.
+    /// The pod of each workload, including stopped workloads whose pods must not exist.
     pub pods: BTreeMap<NamespacedName, Wanted>,
-    /// What is wrong.
+    /// The problems to report.
     pub problems: Vec<Problem>,
-    /// Sources that can't be read, with the reason.
+    /// Sources that are unreadable but still within their grace period, with the error.
     pub unreadable: BTreeMap<Source, String>,
     unknown: BTreeSet<(Source, String)>,
     alive: BTreeMap<Source, BTreeSet<String>>,
@@ -218,7 +222,7 @@ pub struct Desired {
 }
 
 impl Desired {
-    /// What becomes of a pod of this origin that isn't among those that should be there.
+    /// Classifies an existing pod of this origin that is not in [`Self::pods`].
     #[must_use]
     pub fn absent(&self, source: Source, origin: &str) -> Absent {
         let named = (source, origin.to_owned());
@@ -226,7 +230,7 @@ impl Desired {
         if self.unreadable.contains_key(&source) || self.unreadable_scopes.contains(&scope) {
             Absent::Unknown
         } else if self.alive.get(&source).is_some_and(|alive| !alive.contains(origin)) {
-            // Whatever is wrong with how it was described.
+            // The origin is not running, so it does not matter whether its declaration is invalid.
             Absent::Dead
         } else if self.unknown.contains(&named) {
             Absent::Unknown
@@ -235,7 +239,7 @@ impl Desired {
         }
     }
 
-    /// Puts a workload in.
+    /// Adds a workload's pod, or records why it cannot be added.
     fn add(&mut self, (source, workload): (Source, &Workload), (words, node, now_ms): (&Words, &str, u64)) {
         let origin = workload.origin.as_str();
         let resolved = match &workload.form.unit {
@@ -258,19 +262,20 @@ impl Desired {
         };
         let metadata = pod.metadata.clone().unwrap_or_default();
         let name = NamespacedName::new(metadata.namespace, metadata.name);
-        // A container that was made anew has the name of one that ended. One that is ending keeps it until then.
+        // A recreated container can take the name of a stopped one. A stopping workload keeps its name until it has
+        // stopped.
         let runs = |state: &State| *state != State::Stopped;
         if let Some(first) = self.pods.get(&name).filter(|first| runs(&first.state) || !runs(&bound.state)) {
             if matches!((&first.state, &bound.state), (State::Running(_), State::Running(_))) {
                 let (of, other) = (first.source, &first.origin);
-                let what = format!("pod {name} is {of} {other}'s already: give one of them another name");
+                let what = format!("pod name {name} is already used by {of} {other}: rename one of the workloads");
                 self.problems.push(Problem::new(source, origin, what));
             }
             return;
         }
         if self.pods.len() >= MOST && !self.pods.contains_key(&name) {
             if self.pods.len() == MOST && !self.problems.iter().any(|problem| problem.what.contains(TOO_MANY)) {
-                let what = format!("{TOO_MANY}: {MOST} are taken, from here on none");
+                let what = format!("{TOO_MANY}: the limit is {MOST}, so this workload and later ones are ignored");
                 self.problems.push(Problem::new(source, origin, what));
             }
             return self.leave(source, origin);
@@ -288,23 +293,25 @@ impl Desired {
     }
 }
 
-const TOO_MANY: &str = "there are too many workloads on this node";
+const TOO_MANY: &str = "too many workloads on this node";
 
+/// A workload's state, run ID and user, taken from its systemd unit if it is bound to one.
 struct Bound {
     state: State,
     run: String,
     user: Option<String>,
 }
 
-/// What a unit does. An error that says nothing is told elsewhere.
+/// Looks up the state of the unit that a workload is bound to. `Err(None)` means that the state is not known yet, which
+/// is not a problem to report.
 fn bound(unit: &str, systemd: Option<&Word>, now_ms: u64) -> Result<Bound, Option<String>> {
     let systemd = systemd.filter(|word| !word.off).ok_or_else(|| {
-        Some(format!("its unit {unit} is not looked at: start the agent without --systemd off, or take `systemd` out"))
+        Some(format!("cannot track unit {unit}: start the agent without --systemd off, or remove the `systemd` field"))
     })?;
     let found = systemd.counts(now_ms).filter(|_| systemd.unreadable.is_none());
     let Some(found) = found else {
         let why = systemd.unreadable.as_ref().map(|(_, why)| why.as_str()).unwrap_or_default();
-        return Err((!why.is_empty()).then(|| format!("its unit {unit} can't be looked at: {why}")));
+        return Err((!why.is_empty()).then(|| format!("cannot read the state of unit {unit}: {why}")));
     };
     let Some(unit) = found.units.get(unit) else {
         return Ok(Bound { state: State::Stopped, run: String::new(), user: None });
@@ -313,7 +320,8 @@ fn bound(unit: &str, systemd: Option<&Word>, now_ms: u64) -> Result<Bound, Optio
     Ok(Bound { state: unit.state.clone(), run: details.run, user: Some(details.user) })
 }
 
-/// What should be on a node, of all that is known of it at a time. `owners` keeps the names of replicas stable.
+/// Computes the desired pods of `node` from the state of all sources at `now_ms`. `owners` keeps the names of replicas
+/// stable.
 #[must_use]
 pub fn with_owners(words: &Words, node: &str, now_ms: u64, owners: &Owners) -> Desired {
     let mut desired = Desired::default();

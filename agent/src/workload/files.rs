@@ -1,7 +1,9 @@
-//! Workloads in files: a folder that is read when something in it changes, and every so often whatever inotify says.
+//! Discovers workloads in a directory of manifests. The directory is scanned after inotify events and also
+//! periodically.
 //!
-//! INVARIANT: a file that can't be read, or says something wrong, takes nothing out: what it said last stays, and where
-//! that isn't known, its pods do. A file counts as gone once it is gone for a second: editors take it away for a moment.
+//! Invariant: an unreadable or invalid file never removes a pod. Its last valid contents stay in use, and if there are
+//! none, its pods are left unchanged. A file counts as removed only after it has been missing for a second, because
+//! editors remove files briefly while saving.
 
 use crate::workload::Reading;
 use crate::workload::desired::{Found, State, Workload};
@@ -18,43 +20,44 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
-/// Largest file, bytes.
+/// Maximum size of a manifest file.
 pub const MOST_BYTES: u64 = 256 * 1024;
-/// Files that are read.
+/// Maximum number of files that are read.
 pub const MOST_FILES: usize = 1_000;
-/// Between two readings without a word from inotify.
+/// Interval between scans in the absence of inotify events.
 const EVERY: Duration = Duration::from_secs(30);
-/// The same while there is no folder to watch.
+/// Interval between scans while the directory does not exist.
 const EVERY_ABSENT: Duration = Duration::from_secs(1);
-/// How long a file must be gone before it counts as gone.
+/// How long a file must be missing before it counts as removed.
 const GONE: Duration = Duration::from_secs(1);
-/// A file that was changed more recently may not be whole yet, unless its writer closed it.
+/// A file modified more recently than this may be incomplete, unless its writer is known to have closed it.
 const SETTLED: Duration = Duration::from_millis(500);
-/// Changes so close together are one.
+/// Delay after an event, so that a burst of changes causes one scan.
 const TOGETHER: Duration = Duration::from_millis(20);
 
-/// Another one after every boot.
+/// A file with an ID that changes at every boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The folder.
+/// Scans the manifest directory and caches each file's last valid contents.
 pub struct Files {
     dir: PathBuf,
-    /// What a file names runs since the host's boot, as far as can be told.
+    /// The run ID of workloads in files. It is the boot ID, because a reboot is the only restart that the agent can
+    /// detect for them.
     run: String,
     known: BTreeMap<String, Entry>,
 }
 
-/// A file, as it was read last.
+/// The cached state of one file.
 #[derive(Default)]
 struct Entry {
     stamp: Option<Stamp>,
-    /// What it said last that was right; `None` = never anything.
+    /// The file's last valid contents; `None` if it has never been valid.
     forms: Option<Vec<Form>>,
     problem: Option<String>,
     missing_since: Option<Instant>,
 }
 
-/// What differs if a file was written: a rename brings another inode.
+/// File metadata that changes when a file is written. Replacing it by a rename changes the inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp {
     device: u64,
@@ -76,38 +79,39 @@ impl Stamp {
     }
 }
 
-/// What a file's look gave.
+/// The result of checking one file.
 enum Look {
-    /// As before.
+    /// The file is unchanged.
     Same,
-    /// It may still be written: look again soon.
+    /// The file may still be being written, so check it again soon.
     Later,
-    /// Its whole text.
+    /// The file changed, and this is its complete text.
     Text(Stamp, String),
-    /// It can't be read.
+    /// The file cannot be read.
     Wrong(Option<Stamp>, String),
 }
 
 impl Files {
-    /// Of a folder.
+    /// Creates a scanner for `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
         let run = fs::read_to_string(BOOT_ID).unwrap_or_default().trim().to_owned();
         Self { dir, run, known: BTreeMap::new() }
     }
 
-    /// Reads what changed. `whole`: files whose writer was seen to be done. Also when to look again, if sooner than usual.
+    /// Scans the directory and rereads the files that changed. `complete` names the files whose writer is known to have
+    /// finished. Also returns the delay until the next scan, if one is needed sooner than usual.
     pub fn scan(&mut self, whole: &BTreeSet<String>) -> (Result<Found, String>, Option<Duration>) {
         let mut names = match names(&self.dir) {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return (Err(format!("there is no folder {}", self.dir.display())), Some(EVERY_ABSENT));
+                return (Err(format!("directory {} does not exist", self.dir.display())), Some(EVERY_ABSENT));
             }
             Err(error) => return (Err(format!("{}: {error}", self.dir.display())), None),
         };
         let mut found = Found::default();
         for name in names.split_off(MOST_FILES.min(names.len())) {
-            found.problems.push((name.clone(), format!("there are more than {MOST_FILES} files")));
+            found.problems.push((name.clone(), format!("ignored: the directory has more than {MOST_FILES} manifest files")));
             found.unknown.insert(name);
         }
         let mut again = self.forget_the_missing(&names);
@@ -139,7 +143,7 @@ impl Files {
         (Ok(found), again)
     }
 
-    /// When to look again, if something is missing only just now.
+    /// Evicts files that have been missing for [`REMOVAL_DELAY`]. Returns the time until the next one is due.
     fn forget_the_missing(&mut self, names: &[String]) -> Option<Duration> {
         let now = Instant::now();
         let mut again = None;
@@ -161,7 +165,7 @@ impl Files {
 impl Entry {
     fn tell(&self, (name, run): (&str, &str), found: &mut Found) {
         if let Some(problem) = &self.problem {
-            let kept = if self.forms.is_some() { "what it said before stays" } else { "its pods stay as they are" };
+            let kept = if self.forms.is_some() { "the last valid version stays in use" } else { "its pods stay as they are" };
             found.problems.push((name.to_owned(), format!("{problem} ({kept})")));
         }
         let Some(forms) = &self.forms else {
@@ -178,7 +182,8 @@ impl Entry {
     }
 }
 
-/// Names of manifests, in their order. Hidden files are others': those of editors, and folders that are swapped.
+/// Returns the sorted names of the manifests in `dir`. Skips hidden files, such as editors' temporary files and the
+/// directories used for atomic swaps.
 fn names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -197,41 +202,41 @@ fn names(dir: &Path) -> io::Result<Vec<String>> {
 fn look(path: &Path, before: Option<Stamp>, whole: bool) -> Look {
     let metadata = match fs::metadata(path) {
         Ok(metadata) => metadata,
-        Err(error) => return Look::Wrong(None, format!("it can't be read: {error}")),
+        Err(error) => return Look::Wrong(None, format!("cannot read the file: {error}")),
     };
     let stamp = Stamp::of(&metadata);
     if before == Some(stamp) {
         return Look::Same;
     }
     if !metadata.is_file() {
-        return Look::Wrong(Some(stamp), "it is no regular file".to_owned());
+        return Look::Wrong(Some(stamp), "not a regular file".to_owned());
     }
     let age = metadata.modified().ok().and_then(|at| SystemTime::now().duration_since(at).ok());
     if !whole && age.is_some_and(|age| age < SETTLED) {
         return Look::Later;
     }
     if stamp.bytes > MOST_BYTES {
-        return Look::Wrong(Some(stamp), format!("it has {} bytes: at most {MOST_BYTES}", stamp.bytes));
+        return Look::Wrong(Some(stamp), format!("the file has {} bytes; the limit is {MOST_BYTES}", stamp.bytes));
     }
     match read(path) {
         Ok(bytes) if fs::metadata(path).is_ok_and(|now| Stamp::of(&now) == stamp) => match String::from_utf8(bytes) {
             Ok(text) => Look::Text(stamp, text),
-            Err(_) => Look::Wrong(Some(stamp), "it is not UTF-8".to_owned()),
+            Err(_) => Look::Wrong(Some(stamp), "the file is not valid UTF-8".to_owned()),
         },
         Ok(_) => Look::Later,
-        Err(error) => Look::Wrong(None, format!("it can't be read: {error}")),
+        Err(error) => Look::Wrong(None, format!("cannot read the file: {error}")),
     }
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {
-    // A pipe that was put in its place must not hold us up.
+    // Do not block if the file has been replaced by a FIFO since it was checked.
     let file = OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK | nix::libc::O_CLOEXEC).open(path)?;
     let mut bytes = Vec::new();
     file.take(MOST_BYTES + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// inotify, as tokio takes it.
+/// Wraps [`Inotify`] to implement [`AsRawFd`], which [`AsyncFd`] requires.
 struct Handle(Inotify);
 
 impl AsRawFd for Handle {
@@ -240,19 +245,19 @@ impl AsRawFd for Handle {
     }
 }
 
-/// What happens in a folder.
+/// Watches a directory with inotify.
 struct Watch {
     inotify: AsyncFd<Handle>,
 }
 
 impl Watch {
-    #[allow(deprecated, reason = "its successor is an unsafe fn; Handle owns its descriptor and never gives it away")]
+    #[allow(deprecated, reason = "the replacement is an unsafe fn; the wrapper owns its descriptor and never replaces it")]
     fn new() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
         Ok(Self { inotify: AsyncFd::new(Handle(inotify))? })
     }
 
-    /// Watches the folder that is at the path now; the same one again is no other.
+    /// Watches the directory that is now at `dir`. Does nothing if it is already watched.
     fn at(&self, dir: &Path) -> io::Result<()> {
         let what = AddWatchFlags::IN_CLOSE_WRITE
             | AddWatchFlags::IN_MOVED_TO
@@ -267,7 +272,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Waits until something happened: names of files that are whole.
+    /// Waits for events, and returns the names of the files that were closed after writing or renamed into place.
     async fn changed(&self) -> io::Result<BTreeSet<String>> {
         loop {
             let mut ready = self.inotify.readable().await?;
@@ -285,16 +290,16 @@ fn whole(events: &[InotifyEvent]) -> BTreeSet<String> {
     named.filter_map(|name| name.into_string().ok()).collect()
 }
 
-/// Reads the folder until nobody listens any more.
+/// Scans `dir` and sends the results until the receiver is dropped.
 pub async fn run(dir: PathBuf, readings: mpsc::Sender<Reading>) {
     let watch = Watch::new();
     if let Err(error) = &watch {
-        tracing::warn!(%error, "inotify can't be used: workloads' files are read every {} s", EVERY.as_secs());
+        tracing::warn!(%error, "inotify is unavailable; polling workload files every {} s", EVERY.as_secs());
     }
     let mut files = Files::new(dir.clone());
     let (mut whole, mut said) = (BTreeSet::new(), String::new());
     loop {
-        // Before it is read: what happens from here on is told.
+        // Add the watch before scanning, so that no change is missed.
         if let Ok(watch) = &watch {
             let _ = watch.at(&dir);
         }
@@ -305,7 +310,7 @@ pub async fn run(dir: PathBuf, readings: mpsc::Sender<Reading>) {
         let Ok((back, (found, again))) = scanned.await else { return };
         files = back;
         whole = BTreeSet::new();
-        // That there is no folder is said once.
+        // Send a repeated error, such as a missing directory, only once.
         let why = found.as_ref().err().cloned().unwrap_or_default();
         let is_known = !why.is_empty() && why == said;
         said = why;
@@ -340,7 +345,7 @@ mod tests {
         names(dir).unwrap_or_default().into_iter().collect()
     }
 
-    /// Scans as if inotify had told of every file.
+    /// Scans as if inotify had reported every file as complete.
     fn scan(files: &mut Files) -> Result<Found, String> {
         let whole = everything(&files.dir.clone());
         files.scan(&whole).0
@@ -356,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_file_keeps_what_it_said_and_one_that_never_was_right_keeps_its_pods() {
+    fn invalid_file_keeps_last_valid_version_or_existing_pods() {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         fs::write(path("web.yaml"), WEB).unwrap();
@@ -385,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_gone_once_it_is_gone_for_a_second_and_a_folder_that_is_gone_says_nothing() {
+    fn removal_is_delayed_and_missing_directory_is_an_error() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("web.yaml"), WEB).unwrap();
         let mut files = Files::new(dir.path().into());
@@ -396,11 +401,11 @@ mod tests {
         files.known.get_mut("web.yaml").unwrap().missing_since = Some(Instant::now() - GONE);
         assert_eq!(scan(&mut files).unwrap(), Found::default());
         fs::remove_dir(dir.path()).unwrap();
-        assert!(scan(&mut files).unwrap_err().contains("there is no folder"));
+        assert!(scan(&mut files).unwrap_err().contains("does not exist"));
     }
 
     #[test]
-    fn what_may_still_be_written_waits_for_its_writer() {
+    fn waits_for_recently_modified_file_to_settle() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("web.yaml");
         fs::write(&path, WEB).unwrap();
@@ -408,7 +413,7 @@ mod tests {
         let (found, again) = files.scan(&BTreeSet::new());
         assert_eq!((found.unwrap().workloads.len(), again), (0, Some(SETTLED)));
         assert_eq!(scan(&mut files).unwrap().workloads.len(), 1);
-        // Renamed into its place, with times of long ago.
+        // A file with an old modification time is renamed into place.
         let aside = dir.path().join("aside");
         fs::write(&aside, "name: shop\n").unwrap();
         let then = SystemTime::now() - Duration::from_secs(3_600);
@@ -418,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_followed_and_pipes_hold_nobody_up() {
+    fn follows_symlinks_and_does_not_block_on_fifos() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(other.path().join("real"), WEB).unwrap();
         std::os::unix::fs::symlink(other.path().join("real"), dir.path().join("web.yaml")).unwrap();
@@ -428,7 +433,7 @@ mod tests {
         let mut files = Files::new(dir.path().into());
         let (names, problems, _) = shown(&scan(&mut files).unwrap());
         assert_eq!((names, problems.len()), (vec!["web".to_owned()], 3));
-        // As a mounted folder of Kubernetes is changed: the link leads elsewhere.
+        // Swap the symlink, as Kubernetes does to update a mounted volume.
         fs::write(other.path().join("next"), "name: shop\n").unwrap();
         std::os::unix::fs::symlink(other.path().join("next"), dir.path().join("..new")).unwrap();
         fs::rename(dir.path().join("..new"), dir.path().join("web.yaml")).unwrap();
@@ -436,7 +441,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_file_is_read_as_it_comes() {
+    async fn inotify_triggers_scan_of_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let (readings, mut read) = mpsc::channel(4);
         let running = tokio::spawn(run(dir.path().join("d"), readings));
@@ -451,7 +456,7 @@ mod tests {
         let begun = Instant::now();
         fs::write(dir.path().join("d/web.yaml"), WEB).unwrap();
         next(1).await;
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}: not by the clock of {EVERY:?}", begun.elapsed());
+        assert!(begun.elapsed() < Duration::from_secs(5), "took {:?}; expected inotify to trigger a scan before the {EVERY:?} interval", begun.elapsed());
         fs::remove_file(dir.path().join("d/web.yaml")).unwrap();
         next(0).await;
         drop(read);

@@ -1,5 +1,5 @@
-//! What a workload looks like where it is written down: a Pod or the short form in a file, pairs of words in a unit's
-//! section or a container's labels. All of them become a Pod's manifest, which Kubernetes' schema and rules judge.
+//! Parses workload declarations: a Pod or the short form in a file, and key-value pairs in a unit's section or a
+//! container's labels. Each is converted to a Pod manifest and validated against Kubernetes' schema and rules.
 
 use crate::plan::Family;
 use fairlead_proto::convert;
@@ -12,90 +12,90 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 use std::net::IpAddr;
 
-/// The short form's apiVersion, if it has one.
+/// The `apiVersion` of the short form, in which it is optional.
 pub const SHORT_VERSION: &str = "fairlead.io/v1";
-/// The short form's kind.
+/// The `kind` of the short form.
 pub const SHORT_KIND: &str = "Workload";
-/// Name of the one container of a pod that was no pod.
+/// The name of the single container in a pod built from the short form.
 const CONTAINER: &str = "workload";
-/// Image of what is no container: Kubernetes wants one.
+/// The placeholder image of a workload that is not a container. Kubernetes requires an image.
 const NO_IMAGE: &str = "host";
-/// Workloads of one file.
+/// Maximum number of workloads in one file.
 pub const MOST_IN_FILE: usize = 100;
-/// Bytes of an error.
+/// Maximum length of an error message, in bytes.
 const ERROR_BYTES: usize = 800;
 
-/// A workload as its source describes it: its pod has neither node nor marks yet.
+/// A workload as its source declares it. [`build_pod`] adds the node and the workload annotations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Form {
-    /// Name, namespace, labels, spec; an address in its status, if one was given.
+    /// The pod's metadata and spec. The status has only the address, if one was declared.
     pub pod: Pod,
-    /// The systemd unit whose state is its own.
+    /// The systemd unit whose state the workload follows.
     pub unit: Option<String>,
-    /// Who its exec probe runs as.
+    /// The user that its `exec` probes run as.
     pub user: Option<String>,
-    /// It was written in the short form, by whose names its problems are told.
+    /// Whether it was declared in the short form, in which case errors use the short form's field names.
     pub short: bool,
     /// The only address family in which its ports are published on the node, if they are not published in both.
     pub family: Option<Family>,
 }
 
-/// The short form.
+/// The short form of a workload declaration (`kind: Workload`).
 #[derive(Clone, Debug, Default, serde::Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 pub struct Short {
     api_version: String,
     kind: String,
-    /// Name, without the node's.
+    /// The pod's name, without the node suffix.
     pub name: String,
-    /// Namespace; empty means the default one.
+    /// The pod's namespace; empty means `default`.
     pub namespace: String,
-    /// Labels of the pod, judged with it; none means `app: NAME`.
+    /// The pod's labels, validated with the pod. Defaults to `app: NAME`.
     labels: Map<String, Value>,
-    /// Annotations of the pod, judged with it.
+    /// The pod's annotations, validated with the pod.
     annotations: Map<String, Value>,
-    /// Ports that it listens on.
+    /// The ports that the workload listens on.
     #[serde(deserialize_with = "ports")]
     pub ports: Vec<Port>,
-    /// Address that it listens on, where that isn't the node's.
+    /// The address that the workload listens on, if it is not the node's.
     pub address: Option<IpAddr>,
-    /// Its systemd unit.
+    /// The systemd unit whose state the workload follows.
     pub systemd: Option<String>,
-    /// Who its exec probe runs as.
+    /// The user that its `exec` probes run as.
     pub user: Option<String>,
-    /// Kubernetes' readiness probe.
+    /// A Kubernetes readiness probe.
     readiness_probe: Option<Value>,
-    /// Kubernetes' startup probe.
+    /// A Kubernetes startup probe.
     startup_probe: Option<Value>,
-    /// How long connections go on when it is taken out or stops.
+    /// How long existing connections continue after the pod starts terminating.
     pub termination_grace_period_seconds: Option<i64>,
-    /// Image, for containers.
+    /// The image, if the workload is a container.
     #[serde(skip)]
     pub image: String,
-    /// A probe in one word.
+    /// The readiness probe in the compact syntax of units and labels, such as `http:/healthz`.
     #[serde(skip)]
     probe: String,
 }
 
-/// A port of the short form.
+/// A port in the short form.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 pub struct Port {
-    /// Name that services may target.
+    /// The name by which a Service's `targetPort` can refer to the port.
     pub name: String,
-    /// Number that it listens on.
+    /// The port number that the workload listens on.
     pub port: u16,
-    /// Where a container's port is published on the node; 0 = it listens there itself.
+    /// The host port at which a container's port is published; 0 if the workload listens on `port` directly.
     #[serde(skip)]
     pub published: u16,
     /// The host address that it is published on, if the pod is registered at that address.
     #[serde(skip)]
     pub host_ip: Option<IpAddr>,
-    /// TCP, UDP or SCTP; empty means TCP.
+    /// `TCP`, `UDP` or `SCTP`; empty means TCP.
     pub protocol: String,
 }
 
-/// Each is a number, or more.
+/// Deserializes a list of ports, each a number or an object.
 fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Error> {
     let listed = Vec::<Value>::deserialize(deserializer)?;
     let port = |(index, value): (usize, Value)| match value {
@@ -110,22 +110,22 @@ fn ports<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Port>, D::Err
 }
 
 impl Short {
-    /// One that has a name, and nothing else yet.
+    /// Creates a short form that has only a name.
     #[must_use]
     pub fn named(name: String) -> Self {
         Self { name, ..Self::default() }
     }
 
-    /// The workload that it describes.
+    /// Converts the short form to a [`WorkloadSpec`].
     ///
     /// # Errors
-    /// What is wrong with it, in one line.
+    /// Returns a one-line message if the declaration is invalid.
     pub fn form(mut self) -> Result<Form, String> {
         if !matches!(self.api_version.as_str(), "" | SHORT_VERSION) {
-            return Err(format!("apiVersion: a {SHORT_KIND} is of {SHORT_VERSION}, not of {:?}", self.api_version));
+            return Err(format!("apiVersion: must be {SHORT_VERSION} for a {SHORT_KIND}, not {:?}", self.api_version));
         }
         if self.name.is_empty() {
-            return Err("name: a workload needs one".to_owned());
+            return Err("name: Required value".to_owned());
         }
         if !self.probe.is_empty() {
             let probe = probe(&self.probe, self.ports.first().map(|port| port.port))?;
@@ -178,13 +178,14 @@ impl Short {
         pod
     }
 
-    /// Takes one pair of a unit's section or of a container's labels.
+    /// Applies one key-value pair from a unit's section or a container's labels. Case and hyphens in the key are
+    /// ignored.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns an error if the key is unknown or the value is invalid.
     pub fn take(&mut self, key: &str, value: &str) -> Result<(), String> {
         let value = value.trim();
-        let wrong = |what: &str| format!("{key}={value} is not {what}");
+        let wrong = |what: &str| format!("{key}={value} is invalid: expected {what}");
         match key.to_ascii_lowercase().replace('-', "").as_str() {
             "name" => value.clone_into(&mut self.name),
             "namespace" => value.clone_into(&mut self.namespace),
@@ -203,7 +204,7 @@ impl Short {
                     self.ports.push(port(word).ok_or_else(|| wrong("[NAME=]NUMBER[/PROTOCOL] …"))?);
                 }
             }
-            "address" => self.address = Some(value.parse().map_err(|_| wrong("an address"))?),
+            "address" => self.address = Some(value.parse().map_err(|_| wrong("an IP address"))?),
             "user" => self.user = Some(value.to_owned()),
             "grace" => self.termination_grace_period_seconds = Some(seconds(value).ok_or_else(|| wrong(SECONDS))?),
             "probe" => value.clone_into(&mut self.probe),
@@ -212,17 +213,17 @@ impl Short {
             "probedelay" => self.probe_number("initialDelaySeconds", seconds(value).ok_or_else(|| wrong(SECONDS))?),
             "probefailures" => self.probe_number("failureThreshold", seconds(value).ok_or_else(|| wrong("a number"))?),
             "probesuccesses" => self.probe_number("successThreshold", seconds(value).ok_or_else(|| wrong("a number"))?),
-            _ => return Err(format!("{key} is not known: {KNOWN}")),
+            _ => return Err(format!("{key} is not a known key; valid keys are {KNOWN}")),
         }
         Ok(())
     }
 
-    /// Gives it a label.
+    /// Adds a label.
     pub fn label(&mut self, name: &str, value: &str) {
         self.labels.insert(name.to_owned(), value.into());
     }
 
-    /// Gives it an annotation.
+    /// Adds an annotation.
     pub fn annotate(&mut self, name: &str, value: &str) {
         self.annotations.insert(name.to_owned(), value.into());
     }
@@ -241,24 +242,24 @@ impl Short {
 
 const SECONDS: &str = "a number of seconds";
 const KNOWN: &str = "Name, Namespace, Labels, Annotation, Port, Address, User, Grace, Probe, ProbePeriod, ProbeTimeout, \
-                     ProbeDelay, ProbeFailures and ProbeSuccesses are";
+     ProbeDelay, ProbeFailures and ProbeSuccesses";
 
-/// Seconds as written: `30` or `30s`.
+/// Parses a number of seconds, written as `30` or `30s`, from 0 up to one day.
 fn seconds(text: &str) -> Option<i64> {
     text.strip_suffix('s').unwrap_or(text).parse().ok().filter(|seconds| (0..=86_400).contains(seconds))
 }
 
-/// Every workload of a file; one that is wrong makes the whole file wrong.
+/// Parses all workloads in a file. One invalid document invalidates the whole file.
 ///
 /// # Errors
-/// What is wrong, in one line.
+/// Returns a one-line message if the file is empty or invalid, or has too many documents.
 pub fn read(text: &str) -> Result<Vec<Form>, String> {
     let documents = manifest::documents(text).map_err(|error| one_line(&error.to_string()))?;
     if documents.is_empty() {
-        return Err("it says nothing: remove the file to take its workloads out".to_owned());
+        return Err("the file is empty: delete it to remove its workloads".to_owned());
     }
     if documents.len() > MOST_IN_FILE {
-        return Err(format!("{} workloads in one file: at most {MOST_IN_FILE}", documents.len()));
+        return Err(format!("the file has {} workloads; at most {MOST_IN_FILE} are allowed", documents.len()));
     }
     let several = documents.len() > 1;
     let forms = documents.into_iter().enumerate().map(|(index, document)| {
@@ -279,7 +280,7 @@ fn document_form(document: Value) -> Result<Form, String> {
         SHORT_KIND => short(document),
         "" if document.get("metadata").is_none() => short(document),
         "" => Err("kind: Required value: Pod or Workload".to_owned()),
-        other => Err(format!("kind: {other} is no workload: a Pod or a Workload is")),
+        other => Err(format!("kind: {other} is not supported: use Pod or Workload")),
     }
 }
 
@@ -287,8 +288,8 @@ fn short(document: Value) -> Result<Form, String> {
     serde_json::from_value::<Short>(document).map_err(|error| one_line(&error.to_string()))?.form()
 }
 
-/// A Pod of a manifest: fields as Kubernetes knows them, of its status the addresses only. Without an address and a
-/// published port it is reached as the host is: there is no other network here.
+/// Decodes a Pod manifest. Rejects unknown fields and keeps only the addresses from the status. A pod with neither an
+/// address nor a published port gets `hostNetwork`, because Fairlead provides no pod network.
 fn decode(document: &Value) -> Result<Pod, Vec<Invalid>> {
     let decoded = manifest::decode(document)?;
     if let Some(path) = decoded.unknown.first() {
@@ -307,24 +308,24 @@ fn decode(document: &Value) -> Result<Pod, Vec<Invalid>> {
     Ok(pod)
 }
 
-/// Where a workload was found, and which run of it this is.
+/// The node, source and run that identify a workload's pod.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
-    /// Name of this node.
+    /// The name of this node.
     pub node: &'a str,
-    /// Its source.
+    /// The source that declares the workload.
     pub source: Source,
-    /// Name within the source.
+    /// The name of the file, unit or container that declares the workload.
     pub origin: &'a str,
-    /// Run; empty where nothing tells.
+    /// The run ID; empty if the source has none.
     pub run: &'a str,
 }
 
-/// The pod of a node that stands for a workload, as it is to be written: named after the node, marked, with Kubernetes'
-/// defaults, and valid.
+/// Builds the pod to write for a workload: appends the node's name, adds the workload annotations, applies Kubernetes'
+/// defaults and validates the result.
 ///
 /// # Errors
-/// What is wrong with it, in one line.
+/// Returns a one-line message if the pod is invalid.
 pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     let mut pod = form.pod.clone();
     let metadata = pod.metadata.get_or_insert_default();
@@ -340,7 +341,7 @@ pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     metadata.revision = 0;
     let spec = pod.spec.get_or_insert_default();
     if !spec.node_name.is_empty() && spec.node_name != at.node {
-        return Err(format!("spec.nodeName: {:?} is another node than this one, {:?}", spec.node_name, at.node));
+        return Err(format!("spec.nodeName: {:?} does not match this node's name, {:?}", spec.node_name, at.node));
     }
     at.node.clone_into(&mut spec.node_name);
     let mirror = digest(identity.as_bytes());
@@ -356,8 +357,8 @@ pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     annotations.extend(said.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let mut object = Object::from(object::Kind::Pod(pod));
     convert::default_object(&mut object);
-    // Of what is to be written: first what makes another pod of it, then what may change. What is started anew is another
-    // pod: it isn't ready because the one before was.
+    // The hash has two parts. A change in the first (spec, status and run ID) replaces the pod; a change in the second
+    // (metadata) updates it. The run ID is included so that a restarted workload does not inherit its old readiness.
     let whole = manifest::canonical(manifest::render(&object));
     let lasting = format!("{}{}{}", whole["spec"], whole["status"], at.run);
     let hash = format!("{}-{}", digest(lasting.as_bytes()), digest(whole["metadata"].to_string().as_bytes()));
@@ -367,7 +368,7 @@ pub fn place(form: &Form, at: Place<'_>) -> Result<Pod, String> {
     let mut problems = convert::validate_create(&object);
     problems.extend(convert::validate_addressable(&object, None));
     let Some(object::Kind::Pod(pod)) = object.kind else {
-        return Err("no pod".to_owned());
+        return Err("the object is not a Pod".to_owned());
     };
     problems.extend(convert::probe::validate_startup_probes(&pod));
     let refused = workload::refusal(&pod, at.node);
@@ -383,7 +384,7 @@ pub fn digest(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(&Sha256::digest(bytes)[..16])
 }
 
-/// A service's whole name.
+/// Appends `.service` to a unit name that lacks it.
 fn unit_name(name: String) -> String {
     if name.ends_with(".service") { name } else { format!("{name}.service") }
 }
@@ -392,7 +393,7 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split([' ', '\t', ',']).filter(|word| !word.is_empty())
 }
 
-/// `[NAME=]NUMBER[/PROTOCOL]`.
+/// Parses `[NAME=]NUMBER[/PROTOCOL]`.
 fn port(word: &str) -> Option<Port> {
     let (name, rest) = word.split_once('=').unwrap_or(("", word));
     let (number, protocol) = rest.split_once('/').unwrap_or((rest, ""));
@@ -400,12 +401,13 @@ fn port(word: &str) -> Option<Port> {
     Some(Port { name: name.to_owned(), port, protocol: protocol.to_ascii_uppercase(), ..Port::default() })
 }
 
-/// `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…`. Without a port it is the first one.
+/// Parses `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…` into a Kubernetes probe. The
+/// port defaults to `default_port`.
 fn probe(word: &str, first: Option<u16>) -> Result<Value, String> {
     const FORMS: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
     let (how, rest) = word.split_once(':').unwrap_or((word, ""));
     let port = |text: &str| match text.parse::<u16>() {
-        _ if text.is_empty() => first.map(Value::from).ok_or_else(|| format!("Probe={word}: there is no Port")),
+        _ if text.is_empty() => first.map(Value::from).ok_or_else(|| format!("Probe={word}: no port is given; add one to the probe or set Port")),
         Ok(number) => Ok(number.into()),
         Err(_) => Ok(text.into()),
     };
@@ -421,10 +423,10 @@ fn probe(word: &str, first: Option<u16>) -> Result<Value, String> {
             Ok(json!({"grpc": {"port": port(number)?, "service": service}}))
         }
         "exec" if !rest.trim().is_empty() => {
-            let command = shlex::split(rest).ok_or_else(|| format!("Probe={word}: a quote has no end"))?;
+            let command = shlex::split(rest).ok_or_else(|| format!("Probe={word}: unterminated quote"))?;
             Ok(json!({"exec": {"command": command}}))
         }
-        _ => Err(format!("Probe={word} is none of {FORMS}")),
+        _ => Err(format!("Probe={word} is invalid: expected {FORMS}")),
     }
 }
 
@@ -432,7 +434,7 @@ fn joined(problems: &[Invalid]) -> String {
     one_line(&problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
 }
 
-/// Problems by the short form's own names.
+/// Formats validation errors with the short form's field names.
 fn in_short_words(problems: &[Invalid]) -> String {
     joined(problems)
         .replace("spec.containers[0].", "")
@@ -441,7 +443,7 @@ fn in_short_words(problems: &[Invalid]) -> String {
         .replace("status.podIPs[0]", "address")
 }
 
-/// On one line, and not too long.
+/// Collapses whitespace to single spaces and truncates the text to the limit for error messages.
 #[must_use]
 pub fn one_line(text: &str) -> String {
     let mut line = text.split_whitespace().collect::<Vec<_>>().join(" ");

@@ -1,8 +1,10 @@
-//! Holds up a unit's stop until nobody sends it anything new, and its start until it gets its share: `fairlead agent hold`,
-//! as the unit's first ExecStop and its ExecStartPost.
+//! Implements `fairlead agent hold`, which delays a unit's stop until no node sends it new connections, and its start
+//! until every node does. A unit runs it as its first `ExecStop` and as its `ExecStartPost`.
 //!
-//! systemd tells of a stop and sends the signal at once, so an agent alone is always a moment late. A unit that asks here
-//! first is told when its pods are marked and every live node's kernel has acknowledged that. One line asks, one answers.
+//! systemd sends the stop signal at the moment it announces the stop, so an agent that only watches is always too late.
+//! A hold request returns once the unit's pods are marked for deletion and every live node has programmed that change.
+//!
+//! The protocol is one request line and one response line over a Unix socket.
 
 use crate::shared::Shared;
 use crate::workload::Told;
@@ -23,25 +25,25 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-/// Name of the socket in the agent's state directory: only root gets there.
+/// The name of the socket in the agent's state directory. Only root and the agent's user can connect to it.
 pub const SOCKET: &str = "hold.sock";
-/// Who may ask at once.
+/// Maximum number of concurrent requests.
 const MOST: usize = 64;
-/// Longest question, and longest answer, bytes.
+/// Maximum length of a request or response, in bytes.
 const LINE: u64 = 1_024;
-/// Longest wait that may be asked for.
+/// Upper limit on a request's timeout.
 const LONGEST: Duration = Duration::from_secs(600);
-/// How soon a unit that starts must be seen to be a workload, if it is one.
+/// How long a request waits for its unit to be discovered as a workload, or for the agent to reconnect to a server.
 const SEEN: Duration = Duration::from_secs(3);
-/// What the answer begins with when all is well.
+/// The prefix of a successful response.
 const HELD: &str = "held";
 
-/// What a unit is about to do.
+/// The transition of a unit that a hold request delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// It stops, when it gets nothing new.
+    /// The unit is stopping. Waits until it receives no new connections.
     Stop,
-    /// It has started, when it gets its share.
+    /// The unit is starting. Waits until it receives traffic.
     Start,
 }
 
@@ -55,7 +57,8 @@ impl Turn {
         }
     }
 
-    /// A pod is as it is to be, as far as the cluster's state goes.
+    /// Returns whether the pod has reached the awaited state: terminating or deleted for a stop, and ready in the
+    /// current run for a start.
     fn is_done(self, pod: Option<&Pod>, local: &Local) -> bool {
         let metadata = pod.and_then(|pod| pod.metadata.as_ref());
         let is_marked = metadata.is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
@@ -69,23 +72,24 @@ impl Turn {
     }
 }
 
-/// Where the answer comes from.
+/// The state that hold requests are served from.
 #[derive(Clone)]
 pub struct Holds {
-    /// Which pods a unit has.
+    /// The local workloads, which map a unit to its pods.
     pub told: Told,
-    /// What they are.
+    /// The node's view, which has the state of those pods.
     pub shared: Arc<Shared>,
-    /// Who knows what the nodes acknowledged.
+    /// The connection to a server, which tracks the revision that each node has programmed.
     pub channel: watch::Receiver<Option<Channel>>,
 }
 
-/// Answers at a socket until cancelled. One that can't be opened is said, and is no reason to end.
+/// Serves hold requests at `path` until cancelled. If the socket cannot be created, logs a warning and waits for
+/// cancellation, so that the agent keeps running.
 pub async fn serve(path: PathBuf, holds: Holds, cancel: CancellationToken) {
     let listener = match listen(&path) {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::warn!(%error, path = %path.display(), "units can't ask to be held");
+            tracing::warn!(%error, path = %path.display(), "failed to listen on the hold socket; `fairlead agent hold` will not work");
             return cancel.cancelled().await;
         }
     };
@@ -95,7 +99,7 @@ pub async fn serve(path: PathBuf, holds: Holds, cancel: CancellationToken) {
             () = cancel.cancelled() => break,
             accepted = listener.accept(), if asked.len() < MOST => match accepted {
                 Ok((stream, _)) => drop(asked.spawn(answer(stream, holds.clone()))),
-                // No descriptor is left: there may be one in a moment.
+                // Probably out of file descriptors; retry shortly.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
             Some(_) = asked.join_next() => {}
@@ -105,7 +109,7 @@ pub async fn serve(path: PathBuf, holds: Holds, cancel: CancellationToken) {
 }
 
 fn listen(path: &Path) -> io::Result<UnixListener> {
-    // The state directory's lock says that no other agent listens there.
+    // The lock on the state directory guarantees that no other agent is using an existing socket.
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -125,14 +129,14 @@ async fn answer(stream: UnixStream, mut holds: Holds) {
     }
     let Some((turn, unit, limit)) = question(&line) else { return };
     let held = tokio::time::timeout(limit, holds.hold(turn, unit, limit)).await;
-    let text = match held.unwrap_or_else(|_| Err(format!("not within {} s", limit.as_secs()))) {
+    let text = match held.unwrap_or_else(|_| Err(format!("timed out after {} s", limit.as_secs()))) {
         Ok(pods) => format!("{HELD}: {pods} pods\n"),
         Err(why) => format!("{why}\n"),
     };
     let _ = writer.write_all(text.as_bytes()).await;
 }
 
-/// `stop UNIT MILLISECONDS`, or `start`.
+/// Parses `stop UNIT MILLISECONDS` or `start UNIT MILLISECONDS`.
 fn question(line: &str) -> Option<(Turn, &str, Duration)> {
     let mut words = line.split_whitespace();
     let turn = words.next().and_then(|word| Turn::ALL.into_iter().find(|turn| turn.word() == word))?;
@@ -141,19 +145,20 @@ fn question(line: &str) -> Option<(Turn, &str, Duration)> {
 }
 
 impl Holds {
-    /// Waits until all nodes know of a unit's pods what it waits for; how many they are.
+    /// Waits until the unit's pods have reached the awaited state and every live node has programmed it. Returns the
+    /// number of pods.
     async fn hold(&mut self, turn: Turn, unit: &str, limit: Duration) -> Result<usize, String> {
         let channel = self.channel.clone();
         tokio::select! {
             held = self.hold_connected(turn, unit, limit) => held,
-            () = no_server(channel) => Err("the agent is connected to no server".to_owned()),
+            () = no_server(channel) => Err("the agent is not connected to a server".to_owned()),
         }
     }
 
     async fn hold_connected(&mut self, turn: Turn, unit: &str, limit: Duration) -> Result<usize, String> {
         let seen = tokio::time::timeout(SEEN, self.told.wait_for(|told| is_there(turn, unit, told.as_deref())));
         if !matches!(seen.await, Ok(Ok(_))) {
-            return Err(format!("{unit} is not known as a workload"));
+            return Err(format!("unit {unit} is not known as a workload"));
         }
         let mut view = self.shared.subscribe();
         let (revision, pods) = loop {
@@ -172,9 +177,9 @@ impl Holds {
                 changed = view.changed() => changed,
                 changed = self.told.changed() => changed,
             };
-            changed.map_err(|_| "the agent stops".to_owned())?;
+            changed.map_err(|_| "the agent is shutting down".to_owned())?;
         };
-        let channel = self.channel.borrow().clone().ok_or("the agent is connected to no server")?;
+        let channel = self.channel.borrow().clone().ok_or("the agent is not connected to a server")?;
         let timeout_ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
         let asked = ClusterClient::new(channel).wait_programmed(WaitProgrammedRequest { revision, timeout_ms }).await;
         let answer = asked.map_err(|status| status.message().to_owned())?.into_inner();
@@ -182,11 +187,11 @@ impl Holds {
             return Ok(pods);
         }
         let names: Vec<&str> = answer.laggards.iter().map(|node| node.name.as_str()).take(5).collect();
-        Err(format!("nodes that don't know it yet: {}", names.join(", ")))
+        Err(format!("nodes that have not programmed the change yet: {}", names.join(", ")))
     }
 }
 
-/// Waits until there has been no server for a while: a connection that breaks is there again in a moment.
+/// Returns once the agent has been disconnected for [`AVAILABILITY_TIMEOUT`]. Shorter interruptions are ignored.
 async fn no_server(mut channel: watch::Receiver<Option<Channel>>) {
     loop {
         let ended = channel.wait_for(Option::is_none).await.is_err();
@@ -196,20 +201,22 @@ async fn no_server(mut channel: watch::Receiver<Option<Channel>>) {
     }
 }
 
-/// Workloads that are a unit, or are bound to it.
+/// Returns the workloads that a unit declares or that are bound to it.
 fn of<'a>(unit: &'a str, locals: &'a Locals) -> impl Iterator<Item = (&'a NamespacedName, &'a Local)> {
     locals.iter().filter(move |(_, local)| local.unit.as_deref() == Some(unit))
 }
 
-/// Enough is known to wait for a unit's pods: all there is, for one that stops; that it has some, for one that starts.
+/// Returns whether discovery has progressed enough to wait for a unit's pods. A stop needs the first scan of all
+/// sources; a start also needs at least one workload for the unit.
 fn is_there(turn: Turn, unit: &str, told: Option<&Locals>) -> bool {
     told.is_some_and(|locals| turn == Turn::Stop || of(unit, locals).next().is_some())
 }
 
-/// Asks the agent of a state directory to hold a unit; what it says.
+/// Sends a hold request to the agent that owns `state_dir`, and returns its response.
 ///
 /// # Errors
-/// It can't be asked, or says why a node may still send something, or doesn't yet.
+/// Returns an error if the agent is unreachable, or if it cannot confirm within `timeout` that every live node has
+/// programmed the change.
 pub async fn ask(state_dir: &Path, (turn, unit): (Turn, &str), limit: Duration) -> io::Result<String> {
     let path = state_dir.join(SOCKET);
     let asked = async {
@@ -219,7 +226,7 @@ pub async fn ask(state_dir: &Path, (turn, unit): (Turn, &str), limit: Duration) 
         stream.take(LINE).read_to_string(&mut said).await?;
         Ok::<_, io::Error>(said.trim().to_owned())
     };
-    // The agent keeps the time; it may be gone.
+    // The agent enforces the timeout. This one only guards against an agent that does not respond.
     let said = tokio::time::timeout(limit + Duration::from_secs(1), asked).await;
     let said = said.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     let said = said.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
@@ -233,7 +240,7 @@ mod tests {
     use fairlead_proto::v1::{Condition, ObjectMeta, PodStatus};
 
     #[test]
-    fn a_stop_waits_for_the_mark_and_a_start_for_the_new_runs_readiness() {
+    fn stop_waits_for_deletion_and_start_for_new_run_readiness() {
         let pod = |run: &str, ready: &str, marked: &str| {
             let marks = [(SOURCE, "systemd"), (ORIGIN, "web.service"), (HASH, "1"), (MIRROR, "1"), (RUN, run)];
             let annotations = marks.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
@@ -256,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_is_missed_for_a_while_and_not_for_a_moment() {
+    async fn brief_disconnect_is_ignored() {
         let (connected, channel) = watch::channel(None);
         let missed = tokio::spawn(no_server(channel));
         tokio::time::sleep(SEEN / 2).await;
@@ -270,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_bounded() {
+    fn parses_requests_and_caps_timeout() {
         assert_eq!(question("stop a.service 5\n"), Some((Turn::Stop, "a.service", Duration::from_millis(5))));
         assert_eq!(question("start a 999999999999").map(|(.., limit)| limit), Some(LONGEST));
         for wrong in ["", "stop", "stop a", "stop a x", "go a 5"] {

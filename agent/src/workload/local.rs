@@ -1,7 +1,8 @@
-//! What this host itself knows of its workloads, and no server can: whether they may be ready at all, and who their
-//! probes run as. Pure.
+//! Facts about workloads that only this host knows, such as whether they can be ready and which user their probes run
+//! as. Does no I/O.
 //!
-//! INVARIANT: a command is run for what was found on this host, never for what a pod of the cluster says.
+//! Invariant: a probe command runs only if it was declared on this host, never because a Pod in the cluster specifies
+//! it.
 
 use crate::plan::Family;
 use crate::workload::desired::{Desired, State, Wanted};
@@ -11,26 +12,26 @@ use fairlead_proto::v1::{Container, Pod, Probe};
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Of one workload.
+/// The host-local facts about one workload.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Local {
-    /// Why it isn't ready, whatever its probes say.
+    /// A reason that keeps the pod not ready regardless of its probes.
     pub held: Option<String>,
-    /// Which run of it this is; empty where nothing tells.
+    /// The run ID, which changes when the workload restarts; empty if the source has none.
     pub run: String,
-    /// The unit that it stands for, or is bound to.
+    /// The systemd unit that declares the workload or that it is bound to.
     pub unit: Option<String>,
-    /// Commands that its containers' exec readiness probes run, by the container's name.
+    /// The commands of `exec` readiness probes, by container name.
     pub commands: BTreeMap<String, Vec<String>>,
-    /// The same for startup probes.
+    /// The commands of `exec` startup probes, by container name.
     pub startup_commands: BTreeMap<String, Vec<String>>,
-    /// Who runs them; empty = nobody.
+    /// The user that the commands run as; empty if there is none.
     pub user: String,
-    /// It has no address of its own: the pod's is the node's, and moves with it.
+    /// Whether the workload has no address of its own, so that its pod uses and follows the node's address.
     pub at_node: bool,
-    /// The only family of the node's addresses at which it is reached, if not both.
+    /// The only address family in which it is reachable at the node, if it is not reachable in both.
     pub family: Option<Family>,
-    /// A container engine publishes its ports in both families.
+    /// Whether a container engine publishes its ports in both families.
     pub dual_stack_host_ports: bool,
 }
 
@@ -54,7 +55,7 @@ fn command(container: &Container, probe: &Probe) -> Option<(String, Vec<String>)
 }
 
 impl Local {
-    /// True if the host declares this command for a probe of this container.
+    /// Returns whether the workload declares this command for a probe of this container.
     #[must_use]
     pub fn declares(&self, (container, command): &(String, Vec<String>)) -> bool {
         [&self.commands, &self.startup_commands].iter().any(|commands| commands.get(container) == Some(command))
@@ -64,7 +65,7 @@ impl Local {
         let held = match &wanted.state {
             State::Running(held) => held.clone(),
             State::Stopping => None,
-            State::Stopped => Some("it doesn't run".to_owned()),
+            State::Stopped => Some("the workload is not running".to_owned()),
         };
         Self {
             held,
@@ -79,18 +80,19 @@ impl Local {
         }
     }
 
-    /// Why a pod that stands for a run of it isn't ready, whatever its probes say.
+    /// Returns the reason, if any, why the pod for run ID `run` is not ready regardless of its probes.
     #[must_use]
     pub fn held(&self, run: &str) -> Option<&str> {
-        // The pod of the run before is replaced in a moment; until then nothing is sent to what only begins.
-        if run == self.run { self.held.as_deref() } else { Some("it was started anew") }
+        // The previous run's pod is about to be replaced. Until then, keep traffic away from the new process, which is
+        // still starting.
+        if run == self.run { self.held.as_deref() } else { Some("the workload was restarted") }
     }
 }
 
-/// Of all workloads.
+/// The local workloads, by pod name.
 pub type Locals = BTreeMap<NamespacedName, Local>;
 
-/// What is known of each.
+/// Extracts the host-local facts about each desired pod.
 #[must_use]
 pub fn locals(desired: &Desired) -> Locals {
     desired.pods.iter().map(|(name, wanted)| (name.clone(), Local::of(wanted))).collect()
@@ -108,9 +110,9 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_not_ready_because_the_one_before_was() {
+    fn previous_run_is_not_ready() {
         let local = Local { run: "r2".into(), ..Local::default() };
-        assert_eq!((local.held("r2"), local.held("r1")), (None, Some("it was started anew")));
+        assert_eq!((local.held("r2"), local.held("r1")), (None, Some("the workload was restarted")));
         let starting = Local { held: Some("its unit is starting".into()), ..local };
         assert_eq!(starting.held("r2"), Some("its unit is starting"));
     }

@@ -1,8 +1,10 @@
-//! Workloads of this host: what runs here becomes pods of this node, without a kubelet.
+//! Discovers the workloads on this host and registers them as pods of this node, without a kubelet.
 //!
-//! Sources (`files`, `units`, `containers`) read what is there, again and again; `desired` makes one answer of it,
-//! `reconcile` compares that with the node's pods, `write` writes the difference. INVARIANT: nothing hangs on an event:
-//! events only bring the next reading forward, so whatever happened while this agent was dead is found when it is back.
+//! Each source (manifest files, systemd units, containers) is scanned repeatedly. The scans are merged into
+//! [`DesiredPods`], which is compared with the node's pods, and the differences are written to the servers.
+//!
+//! Invariant: correctness never depends on an event. Events only trigger the next scan early, so changes made while the
+//! agent was down are found when it restarts.
 
 mod bindings;
 pub mod container;
@@ -43,90 +45,91 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use write::Writes;
 
-/// Where files are looked for.
+/// The default directory of workload manifests.
 pub const DEFAULT_DIR: &str = "/etc/fairlead/workloads.d";
-/// Readings that wait.
+/// Capacity of the channel that carries scan results.
 const READINGS: usize = 16;
-/// Longest time between two comparisons.
+/// Maximum time between two reconciliations.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
-/// How long the view is waited for that has what was written.
+/// How long to wait for the view to include the agent's own writes.
 const VIEW_WAIT: Duration = Duration::from_millis(500);
 
-/// What this host says of its workloads; `None`: not all of it was read yet.
+/// Receives the workloads declared on this host. The value is `None` until every source has been scanned once or has
+/// failed.
 pub type Told = watch::Receiver<Option<Arc<Locals>>>;
 
-/// Where workloads are looked for.
+/// Configures the sources of workloads.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Folder of manifests; `None` = the usual one, which need not be there.
+    /// The manifest directory. `None` selects [`DEFAULT_DIR`], which need not exist.
     pub dir: Option<PathBuf>,
-    /// Where systemd is spoken to.
+    /// How to connect to systemd.
     pub systemd: Bus,
-    /// Where containers are asked for.
+    /// The container engine sockets to scan.
     pub containers: Sockets,
 }
 
-/// What a source read.
+/// The result of one scan of a source.
 #[derive(Debug)]
 pub struct Reading {
-    /// Which one.
+    /// The source that was scanned.
     pub source: Source,
-    /// Which socket of a container engine, as in [`sockets::Socket::scope`]; empty for other sources.
+    /// The container engine socket that was scanned, as in [`sockets::Socket::scope`]; empty for other sources.
     pub scope: String,
-    /// What is there, or why that can't be told.
+    /// What the scan found, or why it failed.
     pub found: Result<Found, String>,
 }
 
 impl Reading {
-    /// A reading of a source that has no scopes.
+    /// Creates the result for a source that has no scopes.
     fn new(source: Source, found: Result<Found, String>) -> Self {
         Self { source, scope: String::new(), found }
     }
 }
 
-/// What the other tasks of the agent are told, and tell.
+/// The state and channels that [`WorkloadController`] shares with the agent's other tasks.
 pub struct Links {
-    /// Name of this node.
+    /// The name of this node.
     pub node: String,
-    /// The node's view, with its pods.
+    /// The node's view, which includes its pods.
     pub shared: Arc<Shared>,
-    /// The way to a server, while there is one.
+    /// The current connection to a server, if there is one.
     pub channel: watch::Receiver<Option<Channel>>,
-    /// What the probes are to know, as in [`Told`].
+    /// Publishes the local workloads to each [`LocalWorkloadsReceiver`].
     pub locals: watch::Sender<Option<Arc<Locals>>>,
-    /// What the servers are to know.
+    /// Holds the workload report and events to send to the servers.
     pub report: Arc<Report>,
-    /// Ports that each container engine publishes, for the data plane. An entry from the previous run stays until its
-    /// engine is read, turned off or unreadable for too long.
+    /// Publishes each container engine's published ports to the data plane. An entry saved by the previous agent run
+    /// stays until its engine is scanned, disabled or unreadable for too long.
     pub published: watch::Sender<BTreeMap<Source, Vec<PublishedPort>>>,
 }
 
-/// The task.
+/// The task that keeps this node's pods in sync with the workloads on the host.
 pub struct Workloads {
     settings: Settings,
     engines: Engines,
     links: Links,
-    /// Units that files name.
+    /// The systemd units that workload files refer to.
     named: watch::Sender<BTreeSet<String>>,
     words: Words,
     desired: Desired,
-    /// The owners that `desired` was made with; `None` if there was no view.
+    /// The owners that `desired` was computed with; `None` if there was no view.
     owners: Option<Owners>,
-    /// Something was read, or stopped counting, since `desired` was made.
+    /// Whether a source's state has changed since `desired` was computed.
     stale: bool,
-    /// When a source that can't be read stops counting, so that `desired` must be made anew.
+    /// When the next unreadable source expires, at which point `desired` must be recomputed.
     due_ms: Option<u64>,
     writes: Writes,
-    /// Incarnations that this agent marked for deletion.
+    /// UIDs of the pods that this agent marked for deletion.
     marked: BTreeSet<String>,
     begun: Instant,
 }
 
 impl Workloads {
-    /// Makes the task.
+    /// Creates the task.
     ///
     /// # Errors
-    /// There are too many container sockets.
+    /// Returns an error if too many container sockets are configured.
     pub fn new(settings: Settings, links: Links) -> Result<Self, String> {
         let asked = settings.dir.is_some();
         let mut words: Words = Source::ALL.map(|source| (source, Word::off())).into();
@@ -172,7 +175,7 @@ impl Workloads {
                 () = cancel.cancelled() => return,
                 reading = read.recv() => match reading {
                     Some(reading) => self.take(reading),
-                    // Every source has ended, and none of them does.
+                    // All source tasks have exited, which does not normally happen.
                     None => return,
                 },
                 changed = view.changed() => if changed.is_err() { return },
@@ -204,12 +207,12 @@ impl Workloads {
         }
     }
 
-    /// Milliseconds since this task began.
+    /// Returns the milliseconds since this task was created.
     fn now_ms(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Recomputes `desired` if its inputs changed. `have` is this node's pods, if there is a view.
+    /// Recomputes `desired` if its inputs changed. `current_pods` is this node's pods, if there is a view.
     fn update_desired(&mut self, have: Option<&BTreeMap<NamespacedName, Pod>>) {
         let now = self.now_ms();
         // Names that were chosen without a view are not binding.
@@ -232,13 +235,14 @@ impl Workloads {
         self.stale = false;
     }
 
-    /// Compares, writes and tells; how long to wait for the next time.
+    /// Writes the differences between the desired and current pods, and reports problems. Returns how long to wait
+    /// before the next pass.
     async fn compare(&mut self) -> Duration {
         let (revision, have) = self.links.shared.look(|view| (view.revision, view.pods.clone()));
         self.update_desired((revision > 0).then_some(&have));
         self.forget_marks(&have);
         let plan = reconcile(&self.desired, &have, (&self.links.node, &self.marked));
-        // Without a view, nobody knows what is there.
+        // Without a view the current pods are unknown, so write nothing.
         let channel = self.links.channel.borrow().clone().filter(|_| revision > 0);
         let mut wait = COMPARE_EVERY;
         if let Some(channel) = &channel {
@@ -258,7 +262,8 @@ impl Workloads {
         wait.min(due)
     }
 
-    /// Waits a little for the view that has what was written: else it would be compared with what was there before.
+    /// Waits briefly for the view to reach `revision`, so that the next pass does not compare against pods from before
+    /// the writes.
     async fn reach(&self, revision: u64) {
         let mut view = self.links.shared.subscribe();
         let reached = async {
@@ -278,7 +283,7 @@ impl Workloads {
     }
 }
 
-/// When the next source that can't be read stops counting.
+/// Returns when the next unreadable source expires.
 fn end_of_patience<'a>(words: impl Iterator<Item = &'a Word>, now_ms: u64) -> Option<u64> {
     let ends = words.filter_map(|word| word.unreadable.as_ref()).map(|(since, _)| since + PATIENCE_MS);
     ends.filter(|end| *end > now_ms).min()

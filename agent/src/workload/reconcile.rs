@@ -1,7 +1,11 @@
-//! From the pods that this node has and those that it should have to what must be written. Pure.
+//! Compares this node's current pods with the desired ones and plans the writes. Does no I/O.
 //!
-//! Laws: what was written leaves nothing to write; a pod without the marks of this node's workloads is never touched; a
-//! pod of which nothing is known stays; labels change a pod, and only what can't be changed makes it another one.
+//! Invariants:
+//! - After a plan is applied, the next plan is empty.
+//! - A pod without this node's workload annotations is never modified.
+//! - A pod whose workload is unknown is left unchanged.
+//! - A change of labels or annotations updates a pod in place. Only a change of an immutable field or of the run ID
+//!   replaces it.
 
 use crate::workload::desired::{Absent, Desired, Problem, State, Wanted};
 use fairlead_proto::model::workload::Mark;
@@ -12,49 +16,50 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Kubernetes' default for `terminationGracePeriodSeconds`.
 const GRACE_SECONDS: i64 = 30;
 
-/// One thing to write.
+/// One write to a pod.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// A pod that isn't there.
+    /// Creates a pod.
     Create(Pod),
-    /// Labels and annotations of a pod that stays.
+    /// Updates a pod's labels and annotations.
     Update {
-        /// Its incarnation.
+        /// The UID of the pod to update.
         uid: String,
-        /// As it should be.
+        /// The desired pod.
         pod: Pod,
     },
-    /// A pod that must become another one, and at once.
+    /// Deletes a pod immediately and creates a new one with the same name.
     Replace {
-        /// The incarnation that goes.
+        /// The UID of the pod to delete.
         uid: String,
-        /// As it should be.
+        /// The desired pod.
         pod: Pod,
     },
-    /// A pod that gets nothing new from now on, and is gone after the grace.
+    /// Marks a pod for deletion. It receives no new connections and is removed after the grace period.
     Mark {
-        /// Its incarnation.
+        /// The pod's UID.
         uid: String,
-        /// Seconds.
+        /// The grace period, in seconds.
         grace: i64,
     },
-    /// A pod that stands for nothing any more.
+    /// Deletes a pod immediately, because its workload has stopped.
     Remove {
-        /// Its incarnation.
+        /// The pod's UID.
         uid: String,
     },
 }
 
-/// What to write, and what stands in the way.
+/// The writes to make, and the problems that prevent others.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
-    /// By the pod's name; those that take something out come first.
+    /// The writes, each with its pod's name. Deletions come first.
     pub ops: Vec<(NamespacedName, Op)>,
-    /// What somebody has to see to.
+    /// The problems that an operator must fix.
     pub problems: Vec<Problem>,
 }
 
-/// What to write. `have`: the pods of this node; `marked`: incarnations that this agent itself marked for deletion.
+/// Plans the writes that turn `current_pods` into `desired`. `marked_uids` has the pods that this agent itself marked
+/// for deletion.
 #[must_use]
 pub fn reconcile(
     desired: &Desired,
@@ -83,7 +88,7 @@ pub fn reconcile(
     }
     for (source, why) in &desired.unreadable {
         if let Some(count) = left.get(source).filter(|_| !why.is_empty()) {
-            let what = format!("can't be read: {why}; {count} of its pods stay as they are for some minutes");
+            let what = format!("can't be read: {why}; keeping {count} of its pods unchanged for up to 10 minutes");
             plan.problems.push(Problem { source: *source, origin: String::new(), what });
         }
     }
@@ -108,11 +113,11 @@ fn is_running(wanted: &Wanted) -> bool {
 }
 
 fn occupied(name: &NamespacedName, wanted: &Wanted) -> Problem {
-    let what = format!("pod {name} is there and is no workload of this node: delete it, or give this another name");
+    let what = format!("pod {name} already exists and is not a workload of this node: delete it, or rename the workload");
     Problem { source: wanted.source, origin: wanted.origin.clone(), what }
 }
 
-/// What a pod of ours needs to be as it should.
+/// Returns the write, if any, that brings an existing workload pod to its desired state.
 fn settle(pod: &Pod, (mark, marked): (Mark<'_>, &BTreeSet<String>), wanted: &Wanted) -> Option<Op> {
     let uid = uid(pod);
     let is_marked = is_marked(pod);
@@ -120,7 +125,8 @@ fn settle(pod: &Pod, (mark, marked): (Mark<'_>, &BTreeSet<String>), wanted: &Wan
         State::Stopped => Some(Op::Remove { uid }),
         State::Stopping if is_marked => None,
         State::Stopping => Some(mark_for_deletion(pod)),
-        // Somebody else takes it out, of this run: it goes when the grace is over, and comes back if it runs on.
+        // Another client deleted this run's pod. Let the grace period end; the pod is recreated if the workload is
+        // still running then.
         State::Running(_) if is_marked && mark.run == wanted.run && !marked.contains(&uid) => None,
         State::Running(_) if is_marked => Some(Op::Replace { uid, pod: wanted.pod.clone() }),
         State::Running(_) => {
@@ -137,7 +143,7 @@ fn settle(pod: &Pod, (mark, marked): (Mark<'_>, &BTreeSet<String>), wanted: &Wan
     }
 }
 
-/// What becomes of a pod of ours that no workload stands for.
+/// Returns the write, if any, for a pod whose workload is no longer present.
 fn vanish(pod: &Pod, absent: Absent) -> Option<Op> {
     match absent {
         Absent::Unknown => None,

@@ -1,7 +1,9 @@
-//! Pod names for replicas: containers of one engine that declare the same workload name. Pure.
+//! Assigns pod names to replicas: containers of one engine that declare the same workload name. Does no I/O.
 //!
-//! One replica is `NAME-NODE` and the others are `NAME-HASH-NODE`. INVARIANT: a container keeps the name of its pod while
-//! it runs, whatever other replicas do. The pods themselves record the assignment, so it survives an agent restart.
+//! One replica is named `NAME-NODE` and the others `NAME-HASH-NODE`.
+//!
+//! Invariant: a running container keeps its pod name, whatever other replicas do. The pods themselves record the
+//! assignment, so it survives an agent restart.
 
 use crate::workload::desired::{Absent, Desired, State, Workload};
 use crate::workload::form::digest;
@@ -45,8 +47,8 @@ impl Owners {
     }
 }
 
-/// Returns an engine's workloads, each with a name of its own, in order of precedence. `workloads` is sorted by origin,
-/// and `earlier` has the pods of the sources that take precedence over this one.
+/// Returns an engine's workloads, each with a unique name, in order of precedence. `workloads` is sorted by origin, and
+/// `earlier` has the pods of the sources that take precedence over this one.
 #[must_use]
 pub fn assign_names(
     (source, workloads): (Source, &[&Workload]),

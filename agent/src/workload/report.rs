@@ -1,5 +1,6 @@
-//! What the servers are to know of this host's workloads: how many there are, and what is wrong. Kept until it is told;
-//! a new stream gets it again. Problems that are new are also events.
+//! The workload report for the servers: how many workloads this host has and what problems they have.
+//!
+//! The latest report is sent once per stream. Each new problem is also queued as an Event.
 
 use crate::workload::desired::{Desired, State};
 use fairlead_proto::v1::WorkloadReport;
@@ -7,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// Problems in a report.
+/// Maximum number of problems listed in a report.
 pub const NAMED: usize = 20;
-/// Events that wait to be told; of more, the newest are not.
+/// Maximum number of queued Events. When the queue is full, new ones are dropped.
 const EVENTS: usize = 20;
 
-/// The report.
+/// Holds the latest [`WorkloadReport`] and the Events that are waiting to be sent.
 #[derive(Default)]
 pub struct Report {
     inner: Mutex<Inner>,
@@ -28,7 +29,7 @@ struct Inner {
 }
 
 impl Report {
-    /// Takes the newest of what is found and what is wrong. True: there are events to tell.
+    /// Updates the report and queues an Event for each new problem. Returns whether any Events are queued.
     pub fn tell(&self, desired: &Desired, problems: Vec<String>) -> bool {
         let mut found: BTreeMap<String, u32> = BTreeMap::new();
         for wanted in desired.pods.values() {
@@ -39,7 +40,7 @@ impl Report {
         let mut inner = self.lock();
         let fresh: Vec<String> = problems.difference(&inner.problems).cloned().collect();
         for problem in fresh {
-            tracing::warn!(problem, "a workload of this host needs somebody's attention");
+            tracing::warn!(problem, "found a problem with a workload on this host");
             if inner.events.len() < EVENTS {
                 inner.events.push_back(problem);
             }
@@ -59,23 +60,23 @@ impl Report {
         !inner.events.is_empty()
     }
 
-    /// The next event to tell.
+    /// Removes and returns the oldest queued Event.
     pub fn event(&self) -> Option<String> {
         self.lock().events.pop_front()
     }
 
-    /// One that could not be told is told later.
+    /// Returns an Event that could not be sent to the front of the queue.
     pub fn put_back(&self, event: String) {
         self.lock().events.push_front(event);
     }
 
-    /// It is to be told again.
+    /// Marks the report as unsent, so that a new stream sends it again.
     pub fn again(&self) {
         self.lock().is_sent = false;
         self.changed.notify_one();
     }
 
-    /// Takes it, if it was not told yet.
+    /// Returns the report if it has not been sent yet, and marks it sent.
     pub fn take(&self) -> Option<WorkloadReport> {
         let mut inner = self.lock();
         let due = inner.newest.clone().filter(|_| !inner.is_sent);
@@ -83,7 +84,7 @@ impl Report {
         due
     }
 
-    /// When there may be one to take.
+    /// Waits until there may be an unsent report.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_is_an_event_when_it_comes_and_a_report_is_told_once_a_stream() {
+    fn queues_new_problems_as_events_and_sends_report_once() {
         let report = Report::default();
         assert_eq!(report.take(), None);
         assert!(report.tell(&Desired::default(), vec!["a".into()]));

@@ -1,7 +1,8 @@
-//! The section `[X-Fairlead]` of a systemd unit and its drop-ins, and what a unit's state means. Pure.
+//! Parses the `[X-Fairlead]` section of a systemd unit and its drop-ins, and maps unit states to workload states. Does
+//! no I/O.
 //!
-//! systemd passes over sections that begin with `X-` (systemd.unit(5)). Its rules for the others hold here, too: a key
-//! may come again, an empty value forgets what was said before, `%` begins a specifier.
+//! systemd ignores sections whose names begin with `X-` (systemd.unit(5)). This section follows systemd's usual rules:
+//! a key may be repeated, an empty value clears earlier values, and `%` introduces a specifier.
 
 use crate::workload::desired::{State, Workload};
 use crate::workload::form::Short;
@@ -9,10 +10,11 @@ use crate::workload::form::Short;
 /// The section's name.
 const SECTION: &str = "X-Fairlead";
 
-/// Key and value, in their order.
+/// The key-value pairs of a section, in order.
 pub type Pairs = Vec<(String, String)>;
 
-/// What a unit's files say of it, in the order in which systemd reads them; `None`: the section is in none.
+/// Parses the section from a unit's files, given in the order in which systemd reads them. Returns `None` if no file
+/// has the section.
 #[must_use]
 pub fn read(texts: &[String]) -> Option<Pairs> {
     let (mut pairs, mut there) = (Pairs::new(), false);
@@ -36,11 +38,11 @@ pub fn read(texts: &[String]) -> Option<Pairs> {
     there.then_some(pairs)
 }
 
-/// Lines without comments; one that ends in a backslash goes on in the next.
+/// Splits text into lines, dropping comments and joining a line that ends in a backslash with the next.
 fn lines(text: &str) -> Vec<String> {
     let (mut lines, mut open) = (Vec::new(), String::new());
     for line in text.lines() {
-        // A comment within a continued line is passed over, and the line goes on.
+        // A comment inside a continued line does not end the continuation.
         if line.trim_start().starts_with(['#', ';']) {
             continue;
         }
@@ -56,49 +58,49 @@ fn lines(text: &str) -> Vec<String> {
     lines
 }
 
-/// What systemd tells of a unit.
+/// The properties of a unit, as systemd reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Told {
-    /// Its name, with `.service`.
+    /// The unit's name, including `.service`.
     pub name: String,
     /// `ActiveState`.
     pub active: String,
     /// `SubState`.
     pub sub: String,
-    /// `InvocationID`, hex.
+    /// `InvocationID`, in hexadecimal.
     pub invocation: String,
-    /// `User`; empty = root.
+    /// `User`; empty means root.
     pub user: String,
-    /// `TimeoutStopUSec`, seconds.
+    /// `TimeoutStopUSec`, converted to seconds.
     pub stop_seconds: i64,
 }
 
-/// What a unit does, by `ActiveState` and `SubState` (systemd's src/basic/unit-def.c).
+/// Maps a unit's `ActiveState` and `SubState` (see systemd's `src/basic/unit-def.c`) to a [`WorkloadState`].
 #[must_use]
 pub fn state(active: &str, sub: &str) -> State {
     match active {
         "active" | "reloading" | "refreshing" => State::Running(None),
-        // Its process is up: from here on its probe says whether it is ready.
+        // The main process is running, so the probe decides readiness from here on.
         "activating" if sub == "start-post" => State::Running(None),
         "activating" if sub.starts_with("auto-restart") => {
-            State::Running(Some("its unit failed and waits for its restart".to_owned()))
+            State::Running(Some("the unit is waiting for an automatic restart".to_owned()))
         }
-        "activating" => State::Running(Some("its unit is starting".to_owned())),
+        "activating" => State::Running(Some("the unit is starting".to_owned())),
         "deactivating" => State::Stopping,
         _ => State::Stopped,
     }
 }
 
-/// The workload that a unit is, by its section.
+/// Builds the workload that a unit's section declares.
 ///
 /// # Errors
-/// What is wrong with the section, in one line.
+/// Returns a one-line message if the section is invalid.
 pub fn workload(unit: &Told, pairs: &Pairs) -> Result<Workload, String> {
     let mut short = Short::named(usual_name(&unit.name));
     for (key, value) in pairs {
         short.take(key, &specified(value, &unit.name)?)?;
     }
-    // As long as systemd lets it end.
+    // The grace period defaults to the unit's stop timeout.
     short.termination_grace_period_seconds.get_or_insert(unit.stop_seconds);
     if short.user.is_none() {
         short.user = Some(unit.user.clone()).filter(|user| !user.is_empty());
@@ -111,7 +113,7 @@ pub fn workload(unit: &Told, pairs: &Pairs) -> Result<Workload, String> {
     })
 }
 
-/// A unit's name as a pod may be called.
+/// Derives the default workload name from a unit's name, replacing characters that a pod name cannot contain.
 fn usual_name(unit: &str) -> String {
     let bare = unit.strip_suffix(".service").unwrap_or(unit).to_ascii_lowercase();
     let fits = |letter: char| letter.is_ascii_alphanumeric() || letter == '-' || letter == '.';
@@ -119,7 +121,7 @@ fn usual_name(unit: &str) -> String {
     name.trim_matches(['-', '.']).to_owned()
 }
 
-/// With systemd's specifiers of the unit's name in their places.
+/// Expands the systemd specifiers that refer to the unit's name.
 fn specified(value: &str, unit: &str) -> Result<String, String> {
     let bare = unit.rsplit_once('.').map_or(unit, |(bare, _)| bare);
     let (prefix, instance) = bare.split_once('@').unwrap_or((bare, ""));
@@ -137,7 +139,7 @@ fn specified(value: &str, unit: &str) -> Result<String, String> {
             Some('N') => text.push_str(bare),
             other => {
                 let shown = other.map(String::from).unwrap_or_default();
-                return Err(format!("%{shown} is not known here: %i, %p, %n, %N and %% are"));
+                return Err(format!("%{shown} is not a supported specifier: use %i, %p, %n, %N or %%"));
             }
         }
     }
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_is_read_as_systemd_reads_its_own() {
+    fn parses_section_with_systemd_syntax() {
         let unit = "[Unit]\nDescription=x\n[Service]\nExecStart=/bin/x\n# [X-Fairlead]\n";
         assert_eq!(read(&texts(&[unit])), None);
         let section = "[X-Fairlead]\n Name = web \nLabels=a=b \\\n; a comment\n  c=d\nPort=80\n[Install]\nPort=1\n";
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_is_a_workload_of_its_own_name() {
+    fn builds_workload_from_unit_and_expands_specifiers() {
         let pairs = |text: &str| read(&texts(&[&format!("[X-Fairlead]\n{text}")])).unwrap();
         let form = |unit: &str, text: &str| workload(&told(unit), &pairs(text)).map(|one| one.form.pod);
         let web = form("My_Web.service", "Port=80").unwrap();
@@ -187,12 +189,12 @@ mod tests {
             (spec.containers[0].ports[0].container_port, spec.termination_grace_period_seconds),
             (8081, Some(5))
         );
-        assert!(form("web.service", "Name=%H").unwrap_err().contains("%H is not known"));
-        assert!(form("web.service", "Prot=80").unwrap_err().contains("Prot is not known"));
+        assert!(form("web.service", "Name=%H").unwrap_err().contains("%H is not a supported specifier"));
+        assert!(form("web.service", "Prot=80").unwrap_err().contains("Prot is not a known key"));
     }
 
     #[test]
-    fn states_mean_what_systemd_means() {
+    fn maps_unit_states() {
         for (active, sub, expected) in [
             ("active", "running", State::Running(None)),
             ("reloading", "reload", State::Running(None)),

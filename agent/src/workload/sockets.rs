@@ -1,7 +1,7 @@
-//! The API sockets of container engines, and how the readings of several sockets combine into one per engine.
+//! Tracks the API sockets of container engines, and merges the scans of several sockets into one state per engine.
 //!
-//! A pod's marks name only the engine. Containers behind any socket but the engine's first therefore have the origin
-//! `NAME@SCOPE`, which keeps origins unique. A socket that cannot be read affects only its own pods.
+//! A pod's annotations name only the engine, not the socket. Containers behind any socket but the engine's first
+//! therefore have the origin `NAME@SCOPE`, which keeps origins unique. An unreadable socket affects only its own pods.
 
 use crate::plan::published::PublishedPort;
 use crate::workload::desired::{Found, Word};
@@ -11,20 +11,20 @@ use std::path::PathBuf;
 
 /// The sources that are container engines.
 pub const ENGINES: [Source; 2] = [Source::Podman, Source::Docker];
-/// The usual sockets.
+/// The default socket paths.
 const USUAL: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
 /// Limit on the number of sockets.
 const MAX_SOCKETS: usize = 32;
 
-/// Where containers are asked for.
+/// Selects the container engine sockets to scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Sockets {
-    /// Nowhere.
+    /// Container discovery is disabled.
     Off,
-    /// At the usual sockets that are there.
+    /// Uses the default sockets that exist.
     #[default]
     Auto,
-    /// At these.
+    /// Uses these sockets.
     At(Vec<PathBuf>),
 }
 
@@ -33,7 +33,7 @@ pub enum Sockets {
 pub struct Socket {
     /// The engine behind it.
     pub source: Source,
-    /// Its path, with links resolved.
+    /// The socket's path, with symlinks resolved.
     pub path: PathBuf,
     /// Empty for the engine's first socket, otherwise the path as configured.
     pub scope: String,
@@ -53,15 +53,16 @@ pub fn scope_of(origin: &str) -> &str {
     origin.split_once('@').map_or("", |(_, scope)| scope)
 }
 
-/// Every socket with its latest reading.
+/// Every socket with its scan state.
 #[derive(Debug)]
 pub struct Engines(Vec<(Socket, Word)>);
 
 impl Engines {
-    /// Lists each socket once. A file name that contains `docker` is Docker's, unless it is a link to Podman's socket.
+    /// Resolves the configured sockets and removes duplicates. A socket whose file name contains `docker`, after
+    /// resolving symlinks, is Docker's; any other is Podman's.
     ///
     /// # Errors
-    /// There are too many sockets.
+    /// Returns an error if there are too many sockets.
     pub fn new(sockets: &Sockets) -> Result<Self, String> {
         let paths = match sockets {
             Sockets::Off => Vec::new(),
@@ -69,7 +70,7 @@ impl Engines {
             Sockets::At(paths) => paths.clone(),
         };
         if paths.len() > MAX_SOCKETS {
-            return Err(format!("--container-socket names {} sockets; the limit is {MAX_SOCKETS}", paths.len()));
+            return Err(format!("--container-socket lists {} sockets; the limit is {MAX_SOCKETS}", paths.len()));
         }
         let mut engines = Self(Vec::new());
         for configured in paths {
@@ -91,12 +92,12 @@ impl Engines {
         self.0.iter().map(|(socket, _)| socket)
     }
 
-    /// Returns the latest reading of each socket.
+    /// Returns the scan state of each socket.
     pub fn words(&self) -> impl Iterator<Item = &Word> {
         self.0.iter().map(|(_, word)| word)
     }
 
-    /// Returns the latest reading of one socket.
+    /// Returns the scan state of one socket.
     pub fn word_mut(&mut self, source: Source, scope: &str) -> Option<&mut Word> {
         self.0.iter_mut().find(|(socket, _)| socket.source == source && socket.scope == scope).map(|(_, word)| word)
     }
@@ -105,7 +106,7 @@ impl Engines {
         self.0.iter().filter(move |(socket, _)| socket.source == source)
     }
 
-    /// Combines the readings of an engine's sockets.
+    /// Merges the scan states of an engine's sockets.
     #[must_use]
     pub fn merged(&self, source: Source, now_ms: u64) -> Word {
         let sockets: Vec<_> = self.of(source).collect();
@@ -132,8 +133,8 @@ impl Engines {
         Word { found: Some(all), ..Word::default() }
     }
 
-    /// Updates each engine's published ports, and returns whether any changed. An entry stays while the engine's rootful
-    /// socket may be one that has not been read yet.
+    /// Updates each engine's published ports, and returns whether any changed. An existing entry is kept while a socket
+    /// that has not been scanned yet could be the engine's rootful one.
     pub fn update_published(&self, published: &mut BTreeMap<Source, Vec<PublishedPort>>, now_ms: u64) -> bool {
         let mut changed = false;
         for source in ENGINES {
@@ -170,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn each_socket_is_listed_once_and_later_ones_have_a_scope() {
+    fn deduplicates_sockets_and_scopes_later_ones() {
         let engines = at(&[ROOTFUL, "/nonexistent/docker.sock", ROOTLESS, ROOTFUL]);
         let origins: Vec<_> = engines.sockets().map(|socket| (socket.source, socket.origin("web"))).collect();
         let scoped = format!("web@{ROOTLESS}");
@@ -186,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_socket_keeps_only_its_own_pods() {
+    fn unreadable_socket_keeps_only_its_own_pods() {
         let mut engines = at(&[ROOTFUL, ROOTLESS]);
         let empty = Found { alive: Some([].into()), ..Found::default() };
         engines.word_mut(Source::Podman, "").unwrap().take(Ok(empty), 0);
@@ -202,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn saved_ports_stay_until_the_engine_is_read_off_or_unreadable_for_too_long() {
+    fn saved_ports_stay_until_engine_is_scanned_disabled_or_expired() {
         let saved = BTreeMap::from([(Source::Podman, ports(1)), (Source::Docker, ports(2))]);
         let (mut engines, mut published) = (at(&[ROOTFUL, ROOTLESS]), saved.clone());
         engines.word_mut(Source::Podman, "").unwrap().take(Err("no socket".into()), 0);

@@ -1,4 +1,4 @@
-//! The way to systemd, over D-Bus: what is asked of it, and when it counts as out of reach.
+//! A minimal D-Bus client for systemd.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,55 +12,56 @@ const PATH: &str = "/org/freedesktop/systemd1";
 const UNITS: &str = "/org/freedesktop/systemd1/unit";
 const MANAGER: &str = "org.freedesktop.systemd1.Manager";
 const PROPERTIES: &str = "org.freedesktop.DBus.Properties";
-/// Interface of every unit.
+/// The D-Bus interface of all units.
 pub const UNIT: &str = "org.freedesktop.systemd1.Unit";
-/// Interface of services.
+/// The D-Bus interface of service units.
 pub const SERVICE: &str = "org.freedesktop.systemd1.Service";
-/// There only if systemd runs the host (sd_booted(3)).
+/// A directory that exists only if the host was booted with systemd (sd_booted(3)).
 const BOOTED: &str = "/run/systemd/system";
-/// systemd's own socket, for hosts without a bus.
+/// systemd's private socket, for hosts without a system bus.
 const PRIVATE: &str = "/run/systemd/private";
-/// How long systemd may take for an answer.
-const LIMIT: Duration = Duration::from_secs(10);
-/// Signals that wait to be read.
+/// Timeout for connecting and for each method call.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of queued signals per stream.
 const SIGNALS: usize = 4_096;
 
-/// Where systemd is spoken to.
+/// Selects how to connect to systemd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Bus {
-    /// Not at all.
+    /// Does not connect.
     Off,
-    /// On the system's bus, or systemd's own socket, if systemd runs this host.
+    /// Uses the system bus, or else systemd's private socket, if the host runs systemd.
     #[default]
     Auto,
-    /// On the bus with this address.
+    /// Uses the bus at this D-Bus address.
     At(String),
 }
 
-/// Why systemd can't be read.
+/// An error in communicating with systemd.
 #[derive(Debug, thiserror::Error)]
 pub enum Unread {
-    /// The agent was told so.
-    #[error("systemd is not looked at (--systemd off)")]
+    /// The agent runs with `--systemd off`.
+    #[error("systemd support is disabled (--systemd off)")]
     Off,
-    /// It doesn't run this host.
-    #[error("systemd doesn't run this host ({BOOTED} is not there)")]
+    /// The host was not booted with systemd.
+    #[error("this host is not running systemd ({BOOTED} does not exist)")]
     NotBooted,
-    /// The bus.
+    /// The D-Bus connection or a method call failed.
     #[error("D-Bus: {0}")]
     Bus(#[from] zbus::Error),
-    /// A value of another type than systemd's documentation says.
+    /// A value does not have the type that systemd documents.
     #[error("D-Bus: {0}")]
     Value(#[from] zbus::zvariant::Error),
-    /// It takes too long.
-    #[error("D-Bus: no answer within {} s", LIMIT.as_secs())]
+    /// Connecting or a method call timed out.
+    #[error("D-Bus: no response within {} s", CALL_TIMEOUT.as_secs())]
     Slow,
-    /// The connection ended.
-    #[error("D-Bus: the connection ended")]
+    /// The connection was closed.
+    #[error("D-Bus: the connection was closed")]
     Ended,
 }
 
-/// Errors that mean that a unit isn't there; any other leaves it unknown, as when systemd leaves the bus meanwhile.
+/// The D-Bus errors that mean that a unit does not exist. After any other error, such as systemd leaving the bus, the
+/// unit's state is unknown.
 const GONE: [&str; 3] = [
     "org.freedesktop.DBus.Error.UnknownObject",
     "org.freedesktop.DBus.Error.FileNotFound",
@@ -73,24 +74,25 @@ impl Unread {
     }
 }
 
-/// `ListUnitsByPatterns`: name, description, load, active and sub state, followed unit, path, job id, type and path.
+/// One entry from `ListUnitsByPatterns`: name, description, load state, active state, sub-state, followed unit, object
+/// path, job ID, job type and job path.
 pub type Listed = (String, String, String, String, String, String, OwnedObjectPath, u32, String, OwnedObjectPath);
 
-/// A way to systemd.
+/// A connection to systemd.
 #[derive(Clone)]
 pub struct Systemd {
     connection: Connection,
-    /// Whom calls are for: nobody, where systemd itself is at the other end.
+    /// The destination of method calls; `None` on a direct connection to systemd's private socket.
     name: Option<&'static str>,
 }
 
 impl Systemd {
-    /// Connects.
+    /// Connects to systemd.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if systemd is disabled, not running or unreachable.
     pub async fn connect(bus: &Bus) -> Result<Self, Unread> {
-        tokio::time::timeout(LIMIT, connect(bus)).await.unwrap_or(Err(Unread::Slow))
+        tokio::time::timeout(CALL_TIMEOUT, connect(bus)).await.unwrap_or(Err(Unread::Slow))
     }
 
     async fn call<B, A>(&self, at: (&str, &str), method: &str, body: &B) -> Result<A, Unread>
@@ -100,40 +102,41 @@ impl Systemd {
     {
         let (path, interface) = at;
         let asked = self.connection.call_method(self.name, path, Some(interface), method, body);
-        let answer = tokio::time::timeout(LIMIT, asked).await.map_err(|_| Unread::Slow)??;
+        let answer = tokio::time::timeout(CALL_TIMEOUT, asked).await.map_err(|_| Unread::Slow)??;
         Ok(answer.body().deserialize()?)
     }
 
-    /// A property of a unit; `None`: the unit is gone.
+    /// Reads a property, given as interface and name, of the unit at `path`. Returns `None` if the unit no longer
+    /// exists.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the call fails or times out.
     pub async fn property(&self, path: &str, of: (&str, &str)) -> Result<Option<OwnedValue>, Unread> {
         there(self.call((path, PROPERTIES), "Get", &of).await)
     }
 
-    /// Every service that systemd has in its memory.
+    /// Lists the service units that systemd has in memory.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the call fails or times out.
     pub async fn services(&self) -> Result<Vec<Listed>, Unread> {
         let (states, patterns): ([&str; 0], [&str; 1]) = ([], ["*.service"]);
         self.call((PATH, MANAGER), "ListUnitsByPatterns", &(states.as_slice(), patterns.as_slice())).await
     }
 
-    /// Whether a unit has a file, so that it could be started.
+    /// Returns whether a unit file exists for `unit`.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the call fails or times out.
     pub async fn has_file(&self, unit: &str) -> Result<bool, Unread> {
         let state: Option<String> = there(self.call((PATH, MANAGER), "GetUnitFileState", &(unit,)).await)?;
         Ok(state.is_some())
     }
 
-    /// Starts a unit that is gone when it ends; its job.
+    /// Starts a transient unit and returns the object path of its start job.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the call fails or times out.
     pub async fn start_transient(
         &self,
         unit: &str,
@@ -143,19 +146,20 @@ impl Systemd {
         self.call((PATH, MANAGER), "StartTransientUnit", &(unit, "fail", properties, more)).await
     }
 
-    /// Ends of jobs, from here on.
+    /// Subscribes to `JobRemoved` signals, which systemd sends when a job finishes.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the subscription fails.
     pub async fn jobs_removed(&self) -> Result<MessageStream, Unread> {
         self.subscribe().await?;
         self.signals(MatchRule::builder().interface(MANAGER)?.member("JobRemoved")?).await
     }
 
-    /// What changes of units, and which there are, from here on.
+    /// Subscribes to unit changes. Returns one stream of property changes and one of manager signals, such as
+    /// `UnitNew`.
     ///
     /// # Errors
-    /// [`Unread`].
+    /// Returns an error if the subscription fails.
     pub async fn changes(&self) -> Result<[MessageStream; 2], Unread> {
         self.subscribe().await?;
         let of_units =
@@ -172,7 +176,8 @@ impl Systemd {
         Ok(MessageStream::for_match_rule(rule.build(), &self.connection, Some(SIGNALS)).await?)
     }
 
-    /// Asks for signals: without this, systemd sends few. Asking twice is an error that means nothing.
+    /// Calls `Subscribe`, without which systemd sends few signals. Ignores method errors, because subscribing twice
+    /// causes a harmless one.
     async fn subscribe(&self) -> Result<(), Unread> {
         match self.call::<_, ()>((PATH, MANAGER), "Subscribe", &()).await {
             Err(Unread::Bus(zbus::Error::MethodError(..))) => Ok(()),
@@ -181,7 +186,7 @@ impl Systemd {
     }
 }
 
-/// `None` for what isn't there.
+/// Maps a not-found error to `None`.
 fn there<T>(answer: Result<T, Unread>) -> Result<Option<T>, Unread> {
     match answer {
         Err(error) if error.is_gone() => Ok(None),

@@ -1,7 +1,7 @@
-//! Workloads in systemd units: every service with a section `[X-Fairlead]`, and the state of those that files name. Read
-//! whole every so often; signals bring a unit's state at once.
+//! Discovers workloads in systemd: every service with an `[X-Fairlead]` section, and the state of the units that
+//! workload files refer to. A full scan runs periodically, and signals update a unit's state immediately.
 //!
-//! INVARIANT: a stream of signals is always read, and kept as the newest state of each unit, so that it is bounded.
+//! Invariant: signal streams are always drained, and only the latest state of each unit is kept, so memory is bounded.
 
 use crate::workload::Reading;
 use crate::workload::desired::{Details, Found, State, Unit};
@@ -20,43 +20,45 @@ use tokio_stream::StreamExt as _;
 use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, OwnedValue};
 
-/// Units of our own probes begin so: they come and go, and are no news. D-Bus has no `-` in its paths.
+/// The name prefix of the transient units that run `exec` probes. Discovery ignores them.
 pub const PROBE: &str = "fairlead-probe-";
+/// [`PROBE_UNIT_PREFIX`] as it appears in D-Bus object paths, where `-` is escaped.
 const PROBE_PATH: &str = "/fairlead_2dprobe_2d";
-/// Between two readings of everything.
+/// Interval between full scans.
 const EVERY: Duration = Duration::from_secs(30);
-/// New units come in crowds.
+/// Delay before a full scan, because new units appear in bursts.
 const TOGETHER: Duration = Duration::from_millis(100);
-/// First and longest wait before a lost bus is tried again.
+/// Initial and maximum delay before reconnecting to the bus.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// Units whose news are kept between two looks; more are a reason to read everything.
+/// Maximum number of units with buffered changes. Any more trigger a full scan.
 const NEWS: usize = 1_024;
-/// Bytes of a unit's file that are read, and files of one unit.
+/// Maximum number of bytes read from a unit file or drop-in.
 const FILE_BYTES: u64 = 256 * 1024;
+/// Maximum number of files read for one unit.
 const FILES: usize = 64;
 
-/// What signals said since the last look.
+/// Buffers the changes from signals until the scanner takes them.
 #[derive(Default)]
 struct News {
     inner: Mutex<Fresh>,
     came: Notify,
 }
 
-/// A unit's state, as one signal tells it.
+/// A unit's state from one `PropertiesChanged` signal.
 struct Change {
     active: String,
     sub: String,
-    /// Hex; `None`: it was not told.
+    /// The invocation ID in hexadecimal; `None` if the signal did not include it.
     invocation: Option<String>,
 }
 
 #[derive(Default)]
 struct Fresh {
-    /// The newest of each unit, by its path.
+    /// The latest change of each unit, by object path.
     changes: BTreeMap<String, Change>,
-    /// Units came or went, or there is too much news.
+    /// Whether a full scan is needed: units were added or removed, or the buffer overflowed.
     all: bool,
-    /// Units' files were read anew.
+    /// Whether systemd reloaded its unit files.
     reloaded: bool,
 }
 
@@ -74,7 +76,7 @@ impl News {
         self.came.notify_one();
     }
 
-    /// A unit's properties changed.
+    /// Records a `PropertiesChanged` signal of the unit at `path`.
     fn state(&self, path: &str, changed: &BTreeMap<String, OwnedValue>) {
         let text = |name: &str| changed.get(name).and_then(|value| String::try_from(value.clone()).ok());
         let Some(active) = text("ActiveState").filter(|_| !path.contains(PROBE_PATH)) else { return };
@@ -112,7 +114,7 @@ async fn listen(mut stream: MessageStream, news: Arc<News>) {
                     news.note(|fresh| fresh.all = true);
                 }
             }
-            // True: it begins. False: it is done.
+            // The argument is true when a reload starts and false when it finishes.
             "Reloading" if body.deserialize::<bool>().is_ok_and(|begins| !begins) => {
                 news.note(|fresh| (fresh.all, fresh.reloaded) = (true, true));
             }
@@ -121,29 +123,29 @@ async fn listen(mut stream: MessageStream, news: Arc<News>) {
     }
 }
 
-/// What is known of a unit.
+/// The cached state of one unit.
 struct Known {
     told: Told,
     path: String,
-    /// Its section; `None`: it has none. Read once, and anew when systemd reads the files anew.
+    /// The unit's `[X-Fairlead]` section, if it has one. It is reread only when systemd reloads its unit files.
     pairs: Option<Pairs>,
-    /// It, or a file, asks for more than its state.
+    /// Whether the unit's details are fetched, because it has a section or a workload file refers to it.
     detailed: bool,
 }
 
-/// The units of a host, as they are read.
+/// Scans and caches the host's service units.
 struct Units {
     manager: Systemd,
     named: watch::Receiver<BTreeSet<String>>,
     units: BTreeMap<String, Known>,
-    /// Units that files name, and that aren't there.
+    /// Units that workload files refer to but that do not exist.
     missing: BTreeSet<String>,
-    /// Their files may say something else now.
+    /// Whether systemd has reloaded since the last full scan, so that the cached sections are stale.
     reloaded: bool,
 }
 
 impl Units {
-    /// Reads everything.
+    /// Runs a full scan.
     async fn read(&mut self) -> Result<(), Unread> {
         let named = self.named.borrow_and_update().clone();
         let mut units = BTreeMap::new();
@@ -174,13 +176,13 @@ impl Units {
         Ok(())
     }
 
-    /// Takes what signals said; true: there is more to it, which only a whole reading tells.
+    /// Applies buffered changes. Returns whether a full scan is needed.
     fn take(&mut self, fresh: Fresh) -> bool {
         self.reloaded |= fresh.reloaded;
         let mut whole = fresh.all;
         for (path, change) in fresh.changes {
             let Some(unit) = self.units.values_mut().find(|unit| unit.path == path) else {
-                // Slices, sockets and the like: only a service that is news is a reason to read.
+                // An unknown unit needs a full scan only if it is a service, not a slice, socket or the like.
                 whole |= path.ends_with("_2eservice");
                 continue;
             };
@@ -195,7 +197,7 @@ impl Units {
 
     fn found(&self) -> Found {
         let mut found = Found::default();
-        let missing = |name: &String| (name.clone(), "a file names this unit, and there is none".to_owned());
+        let missing = |name: &String| (name.clone(), "a workload file refers to this unit, but it does not exist".to_owned());
         found.problems.extend(self.missing.iter().map(missing));
         let mut alive = BTreeSet::new();
         for (name, unit) in &self.units {
@@ -220,7 +222,7 @@ impl Units {
     }
 }
 
-/// The section of a unit, if it has one. A unit that is gone meanwhile has none.
+/// Reads a unit's `[X-Fairlead]` section. Returns `None` if it has none or the unit no longer exists.
 async fn section_of(manager: &Systemd, path: &str) -> Result<Option<Pairs>, Unread> {
     let fragment = manager.property(path, (UNIT, "FragmentPath")).await?.map(String::try_from);
     let dropins = manager.property(path, (UNIT, "DropInPaths")).await?.map(Vec::<String>::try_from);
@@ -233,7 +235,7 @@ async fn section_of(manager: &Systemd, path: &str) -> Result<Option<Pairs>, Unre
     Ok(section::read(&texts.await.unwrap_or_default()))
 }
 
-/// Reads what a list doesn't say of a unit. One that is gone meanwhile is told by the next list.
+/// Fetches the properties that the unit list lacks. If the unit no longer exists, the next full scan removes it.
 async fn detail(manager: &Systemd, unit: &mut Known) -> Result<(), Unread> {
     let at = unit.path.as_str();
     let invocation = manager.property(at, (UNIT, "InvocationID")).await?.map(Vec::<u8>::try_from);
@@ -242,7 +244,7 @@ async fn detail(manager: &Systemd, unit: &mut Known) -> Result<(), Unread> {
     unit.told.invocation = HEXLOWER.encode(&invocation.and_then(Result::ok).unwrap_or_default());
     unit.told.user = user.and_then(Result::ok).unwrap_or_default();
     let seconds = stop.and_then(Result::ok).unwrap_or_default().div_ceil(1_000_000);
-    // Without an end, an hour is one.
+    // Cap the stop timeout, which may be infinite, at one hour.
     unit.told.stop_seconds = i64::try_from(seconds).unwrap_or(i64::MAX).clamp(1, 3_600);
     Ok(())
 }
@@ -253,7 +255,8 @@ fn text(path: &str) -> Option<String> {
     Some(text)
 }
 
-/// Reads units until nobody listens any more. `named`: units that files name.
+/// Scans units and sends the results until the receiver is dropped. Reconnects after errors. `referenced` has the units
+/// that workload files refer to.
 pub async fn run(bus: Bus, named: watch::Receiver<BTreeSet<String>>, readings: mpsc::Sender<Reading>) {
     let (mut wait, mut said) = (BACKOFF.0, String::new());
     loop {
@@ -264,7 +267,7 @@ pub async fn run(bus: Bus, named: watch::Receiver<BTreeSet<String>>, readings: m
         };
         let Err(why) = ended.map_err(|why| why.to_string()) else { return };
         if lasted || said != why {
-            tracing::info!(why, "units are not looked at");
+            tracing::info!(why = why, "cannot scan systemd units; retrying");
             said.clone_from(&why);
         }
         if readings.send(Reading::new(Source::Systemd, Err(why))).await.is_err() {
@@ -278,7 +281,8 @@ pub async fn run(bus: Bus, named: watch::Receiver<BTreeSet<String>>, readings: m
     }
 }
 
-/// One connection, to its end. `Ok`: nobody listens any more.
+/// Scans units for the lifetime of one connection, and sets `has_scanned` after the first scan. Returns `Ok` if the
+/// workload task has stopped.
 async fn session(
     bus: &Bus,
     named: watch::Receiver<BTreeSet<String>>,
@@ -313,7 +317,7 @@ async fn session(
             }
         };
         if whole {
-            // What is known doesn't wait for what is to be read.
+            // Send the changes known so far without waiting for the full scan.
             if readings.send(Reading::new(Source::Systemd, Ok(units.found()))).await.is_err() {
                 return Ok(());
             }

@@ -1,5 +1,7 @@
-//! Writes what must be written, on the connection of the node's stream. An op that fails is tried again after a growing
-//! wait; one whose outcome is unknown is no failure: the next view tells, and every op names the incarnation it means.
+//! Writes pods and Events to the servers, over the connection that the node's stream uses.
+//!
+//! A failed write is retried with exponential backoff. An unknown outcome is not reported as a problem: the next view
+//! shows whether the write happened, and a retry is safe because every write to an existing pod carries its UID.
 
 use crate::workload::reconcile::Op;
 use crate::workload::report::Report;
@@ -14,20 +16,20 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-/// Writes under way at once.
+/// Maximum number of writes in flight.
 const AT_ONCE: usize = 16;
-/// How long a server has for one.
+/// Timeout of one write.
 const LIMIT: Duration = Duration::from_secs(5);
-/// First and longest wait before an op is tried again.
+/// Initial and maximum delay before a failed write is retried.
 const WAIT: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
-/// Events told in a minute.
+/// Maximum number of Events sent per minute.
 const EVENTS: u32 = 20;
 
-/// What is being tried again.
+/// Executes pod writes, tracks their retries and rate-limits Events.
 #[derive(Default)]
 pub struct Writes {
     failed: BTreeMap<NamespacedName, Failed>,
-    /// Events told since a moment.
+    /// The start of the current rate-limit window and the number of Events sent in it.
     told: Option<(Instant, u32)>,
 }
 
@@ -38,22 +40,22 @@ struct Failed {
     problem: Option<String>,
 }
 
-/// What became of ops.
+/// The outcome of a batch of writes.
 #[derive(Default)]
 pub struct Written {
-    /// The newest revision that has some of it; 0 = nothing was written.
+    /// The highest revision written; 0 if nothing was written.
     pub revision: u64,
-    /// Incarnations that are marked for deletion now.
+    /// The UIDs of the pods that were marked for deletion.
     pub marked: Vec<String>,
-    /// When something is to be tried again.
+    /// The time until the next retry is due, if any write failed.
     pub again: Option<Duration>,
 }
 
 impl Writes {
-    /// Writes what is not waiting to be tried again.
+    /// Executes `ops`, except those that are backing off after a failure.
     pub async fn write(&mut self, channel: &Channel, node: &str, ops: Vec<(NamespacedName, Op)>) -> Written {
         let now = Instant::now();
-        // Whatever is no longer to be done is no problem any more.
+        // Drop the failures of writes that are no longer planned.
         self.failed.retain(|name, failed| ops.iter().any(|(other, op)| other == name && *op == failed.op));
         let due = ops.into_iter().filter(|(name, _)| self.failed.get(name).is_none_or(|failed| failed.next <= now));
         let places = Arc::new(Semaphore::new(AT_ONCE));
@@ -62,9 +64,9 @@ impl Writes {
             let (places, node) = (places.clone(), node.to_owned());
             let client = WorkloadsClient::new(channel.clone());
             set.spawn(async move {
-                let _place = places.acquire().await;
+                let _permit = places.acquire().await;
                 let done = tokio::time::timeout(LIMIT, execute(client, &node, (&name, &op))).await;
-                (name, op, done.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time"))))
+                (name, op, done.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))))
             });
         }
         let mut written = Written::default();
@@ -78,7 +80,7 @@ impl Writes {
                     self.failed.remove(&name);
                 }
                 Ok((name, op, Err(status))) => self.note(name, op, &status),
-                Err(error) => tracing::error!(%error, "a write of a workload ended"),
+                Err(error) => tracing::error!(%error, "pod write task failed"),
             }
         }
         let now = Instant::now();
@@ -86,7 +88,7 @@ impl Writes {
         written
     }
 
-    /// What is refused for longer than a moment.
+    /// Returns a message for each write that the servers rejected for a non-transient reason.
     pub fn refused(&self) -> impl Iterator<Item = String> {
         self.failed.values().filter_map(|failed| failed.problem.clone())
     }
@@ -95,22 +97,22 @@ impl Writes {
         let before = self.failed.get(&name).map_or(Duration::ZERO, |failed| failed.wait);
         let wait = (before * 2).clamp(WAIT.0, WAIT.1);
         let problem = match status.code() {
-            // The view may only not have it yet: the next one tells.
+            // On the first failure, the view may just be behind.
             Code::AlreadyExists | Code::NotFound if before.is_zero() => None,
             Code::AlreadyExists => {
-                Some(format!("pod {name} is there already, on another node: give the workload another name"))
+                Some(format!("pod {name} already exists on another node: rename the workload"))
             }
             Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
                 Some(format!("pod {name}: {}", status.message()))
             }
-            // No server could be asked, or none decided.
+            // A transient failure: no server was reachable, or the outcome is unknown.
             _ => None,
         };
-        tracing::debug!(%name, code = ?status.code(), message = status.message(), "a workload's pod is not written yet");
+        tracing::debug!(%name, code = ?status.code(), message = status.message(), "failed to write a workload's pod; will retry");
         self.failed.insert(name, Failed { op, wait, next: Instant::now() + wait, problem });
     }
 
-    /// Tells what is new of the problems, as much as a minute allows.
+    /// Sends queued problems as Events, up to the per-minute limit.
     pub async fn tell(&mut self, channel: &Channel, node: &str, report: &Report) {
         let now = Instant::now();
         if self.told.is_none_or(|(since, _)| now.saturating_duration_since(since) > Duration::from_secs(60)) {
@@ -127,10 +129,10 @@ impl Writes {
             };
             let mut client = WorkloadsClient::new(channel.clone());
             let told = tokio::time::timeout(LIMIT, client.tell(request)).await;
-            let told = told.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+            let told = told.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
             if let Err(status) = told {
-                tracing::debug!(message = status.message(), "an event is not told");
-                // A server that says no won't say otherwise the next time.
+                tracing::debug!(message = status.message(), "failed to send a workload event");
+                // Retry only transient failures; a rejected Event would be rejected again.
                 if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded) {
                     report.put_back(message);
                 }
@@ -140,7 +142,7 @@ impl Writes {
     }
 }
 
-/// Does one; the revision that has it.
+/// Executes one write and returns its revision.
 async fn execute(
     mut client: WorkloadsClient<Channel>,
     node: &str,
@@ -168,7 +170,7 @@ async fn execute(
     Ok(done.into_inner().revision)
 }
 
-/// What isn't there any more is deleted.
+/// Returns the revision of a delete, treating `NotFound` as success with revision 0.
 fn gone(deleted: Result<Response<WorkloadResponse>, Status>) -> Result<u64, Status> {
     match deleted {
         Err(status) if status.code() == Code::NotFound => Ok(0),

@@ -1,4 +1,4 @@
-//! HTTP probes against servers on loopback.
+//! Tests of HTTP probes against servers on loopback.
 
 use super::*;
 use rustls::pki_types::PrivateKeyDer;
@@ -12,7 +12,7 @@ use tokio_rustls::TlsAcceptor;
 
 type Requests = Arc<Mutex<Vec<String>>>;
 
-/// Answers one request according to its path. `/to/STATUS?LOCATION` redirects.
+/// Responds to one request according to its path. `/to/STATUS?LOCATION` redirects.
 async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, requests: Requests) {
     let mut request = String::new();
     while !request.ends_with("\r\n\r\n") {
@@ -53,7 +53,7 @@ async fn serve(ip: &str, tls: Option<TlsAcceptor>) -> (SocketAddr, Requests) {
     (address, requests)
 }
 
-/// A server with an expired, self-signed certificate for another name.
+/// Returns a TLS acceptor with an expired, self-signed certificate for another name.
 fn acceptor(version: &'static SupportedProtocolVersion, alpn: &[u8]) -> TlsAcceptor {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(["other.example".to_owned()]).unwrap();
@@ -108,7 +108,7 @@ async fn redirects_are_followed_on_the_same_host_only() {
 }
 
 #[tokio::test]
-async fn a_redirect_to_a_container_port_goes_to_its_host_port() {
+async fn redirect_to_container_port_uses_host_port() {
     let (address, _) = serve("127.0.0.1", None).await;
     let mut get = get("HTTP", address, "/to/301?http://127.0.0.1/status/503", &[]);
     get.ports = Ports { mapped: vec![(80, address.port())], is_shared: true };
@@ -116,7 +116,7 @@ async fn a_redirect_to_a_container_port_goes_to_its_host_port() {
 }
 
 #[tokio::test]
-async fn the_first_ten_kib_of_the_body_must_arrive() {
+async fn first_ten_kib_of_body_must_arrive() {
     let (address, _) = serve("127.0.0.1", None).await;
     let hanging = get("HTTP", address, "/hang/10239", &[]);
     assert!(tokio::time::timeout(Duration::from_millis(300), hanging.run()).await.is_err());
@@ -152,7 +152,7 @@ async fn https_negotiates_http2() {
 }
 
 #[tokio::test]
-async fn requests_have_the_kubelets_headers() {
+async fn sends_kubelet_headers() {
     let (address, requests) = serve("::1", None).await;
     let sent = async |path: &str, headers: &[(&str, &str)]| {
         get("HTTP", address, path, headers).run().await.unwrap();

@@ -1,4 +1,4 @@
-//! Responses of the Docker API as Docker and Podman send them, converted to [`Container`]s. Pure.
+//! Parses Docker API responses, as Docker and Podman send them, into [`Container`]s. Does no I/O.
 
 use crate::plan::Family;
 use crate::workload::container::{self, Container, Published};
@@ -15,7 +15,7 @@ const TERM: i64 = 15;
 pub struct EngineInfo {
     /// The engine is Podman, whatever its socket is named.
     pub is_podman: bool,
-    /// The host has no route to its containers.
+    /// The engine is rootless, so the host has no route to its containers.
     pub is_rootless: bool,
     /// Networks that the engine does not forward published ports to.
     pub unpublished_networks: BTreeSet<String>,
@@ -45,7 +45,7 @@ impl EngineInfo {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Listed {
-    /// The container's id.
+    /// The container's ID.
     pub id: String,
     names: Option<Vec<String>>,
     image: String,
@@ -140,7 +140,7 @@ impl Listed {
         }
     }
 
-    /// Returns the address in each family that published ports lead to.
+    /// Returns the address in each family that published ports are forwarded to.
     fn addresses(&self, engine: &EngineInfo) -> Vec<IpAddr> {
         let networks = self.network_settings.iter().flat_map(|settings| settings.networks.iter().flatten());
         let usable = networks.filter(|(name, _)| !engine.is_rootless && !engine.unpublished_networks.contains(*name));
@@ -193,7 +193,7 @@ fn inspected_ports(ports: &Value) -> Vec<ListedPort> {
     listed
 }
 
-/// A signal by its number or its name.
+/// Parses a signal given by number or by name.
 pub fn signal(said: Option<&Value>) -> Option<i64> {
     let text = match said? {
         Value::Number(number) => return number.as_i64(),
@@ -202,7 +202,7 @@ pub fn signal(said: Option<&Value>) -> Option<i64> {
     };
     let name = if text.starts_with("SIG") { text.clone() } else { format!("SIG{text}") };
     let named = name.parse::<nix::sys::signal::Signal>().ok().map(|signal| i64::from(signal as i32));
-    // SIGRTMIN+3, as init systems want it; glibc's SIGRTMIN is 34.
+    // Init systems stop on SIGRTMIN+3. In glibc, SIGRTMIN is 34.
     let real = name.strip_prefix("SIGRTMIN+").and_then(|number| number.parse::<i64>().ok()).map(|number| 34 + number);
     text.parse().ok().or(named).or(real)
 }
@@ -214,7 +214,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn signals_have_numbers_and_names() {
+    fn parses_signal_numbers_and_names() {
         for (said, expected) in [
             (Value::from(15), Some(15)),
             (Value::from("15"), Some(15)),
@@ -254,7 +254,7 @@ mod tests {
 
     /// The expected addresses are those in the NAT rules of Docker 20.10 and Podman 4.3.
     #[test]
-    fn ports_lead_to_the_address_that_the_engine_uses() {
+    fn ports_forward_to_address_used_by_engine() {
         let (docker, podman) = (json!({}), json!({"BuildahVersion": "1.28.2", "Rootless": false}));
         let internal = json!({"a-internal": network(0, false), "b": network(1, false)});
         let dual = json!({"b": network(1, false), "c": network(2, true)});

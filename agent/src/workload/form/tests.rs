@@ -1,4 +1,4 @@
-//! What is written down, as pods.
+//! Tests of parsing workload declarations into pods.
 
 use super::*;
 use fairlead_proto::v1::int_or_string;
@@ -26,7 +26,7 @@ fn annotation(pod: &Pod, key: &str) -> String {
 }
 
 #[test]
-fn the_short_form_is_a_pod_of_the_hosts_network() {
+fn short_form_becomes_host_network_pod() {
     let text = "apiVersion: fairlead.io/v1\nkind: Workload\nname: web\nlabels: {app: shop, tier: front}\n\
                 ports:\n- {name: http, port: 8080}\n- 9090\nreadinessProbe: {httpGet: {path: /up, port: http}}\n";
     let pod = pod(text).unwrap();
@@ -42,7 +42,7 @@ fn the_short_form_is_a_pod_of_the_hosts_network() {
     assert_eq!(annotation(&pod, workload::SOURCE), "file");
     assert_eq!(annotation(&pod, workload::ORIGIN), "web.yaml");
     assert_eq!(workload::refusal(&pod, "n1"), None);
-    // The least that can be said, and an address of its own.
+    // A minimal declaration, and one with its own address.
     let least = super::tests::pod("name: web\n").unwrap();
     assert_eq!(least.metadata.unwrap().labels["app"], "web");
     let elsewhere = super::tests::pod("{name: web, address: 10.1.2.3, ports: [53], systemd: dns}").unwrap();
@@ -52,7 +52,7 @@ fn the_short_form_is_a_pod_of_the_hosts_network() {
 }
 
 #[test]
-fn a_pods_manifest_is_taken_as_it_is_but_for_its_place() {
+fn pod_manifest_is_preserved_and_bound_to_node() {
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: db, namespace: team, labels: {app: db}}\n\
                 spec:\n  containers:\n  - {name: db, image: db:1, ports: [{containerPort: 5432, hostPort: 15432}], tty: true}\n\
                 status: {podIP: 10.9.0.1, phase: Running}\n";
@@ -60,9 +60,9 @@ fn a_pods_manifest_is_taken_as_it_is_but_for_its_place() {
     let metadata = pod.metadata.clone().unwrap();
     assert_eq!((metadata.name.as_str(), metadata.namespace.as_str()), ("db-n1", "team"));
     let status = pod.status.clone().unwrap();
-    assert_eq!((status.pod_ip.as_str(), status.phase.as_str()), ("10.9.0.1", "Pending"), "only its address is taken");
+    assert_eq!((status.pod_ip.as_str(), status.phase.as_str()), ("10.9.0.1", "Pending"), "only the address is kept from the status");
     assert!(pod.extra_json.contains("tty"));
-    // One that says nowhere where it is reached is reached as the host is.
+    // A pod with neither an address nor a host port uses the host's network.
     let plain = "apiVersion: v1\nkind: Pod\nmetadata: {name: db}\nspec: {securityContext: {runAsUser: 70}, \
                  containers: [{name: db, image: db:1, ports: [{containerPort: 5432}]}]}\n";
     let spec = super::tests::pod(plain).unwrap().spec.unwrap();
@@ -71,11 +71,11 @@ fn a_pods_manifest_is_taken_as_it_is_but_for_its_place() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place_in_one_line() {
+fn errors_name_the_field_in_one_line() {
     for (text, part) in [
-        ("", "it says nothing"),
+        ("", "the file is empty"),
         ("name: [", "line"),
-        ("kind: Workload\n", "name: a workload needs one"),
+        ("kind: Workload\n", "name: Required value"),
         ("name: web\nport: [80]\n", "port"),
         ("name: web\nports: [0]\n", "ports[0].port"),
         ("name: web\nports: [70000]\n", "ports[0]: 70000 is not a port number"),
@@ -90,7 +90,7 @@ fn what_is_wrong_is_said_with_its_place_in_one_line() {
         ("name: web\nstartupProbe: {tcpSocket: {port: 1}, successThreshold: 2}\n", "startupProbe.successThreshold"),
         ("name: web\naddress: here\n", "address"),
         ("apiVersion: v1\nkind: Workload\nname: web\n", "apiVersion"),
-        ("apiVersion: v1\nkind: Service\nmetadata: {name: web}\n", "Service is no workload"),
+        ("apiVersion: v1\nkind: Service\nmetadata: {name: web}\n", "Service is not supported"),
         ("metadata: {name: web}\n", "kind"),
         ("apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec: {}\n", "spec.containers"),
         ("apiVersion: v1\nkind: Pod\nmetadata: {}\nspec: {containers: [{name: a, image: b}]}\n", "metadata.name"),
@@ -110,7 +110,7 @@ fn what_is_wrong_is_said_with_its_place_in_one_line() {
 }
 
 #[test]
-fn pairs_say_the_same_in_units_and_labels() {
+fn parses_unit_and_label_pairs() {
     let pod = pairs(&[
         ("Name", "web"),
         ("Labels", "app=shop tier=front"),
@@ -148,14 +148,14 @@ fn pairs_say_the_same_in_units_and_labels() {
         (("Port", "0"), "[NAME=]NUMBER"),
         (("Port", "80/ip"), "protocol"),
         (("Labels", "app"), "NAME=VALUE"),
-        (("Probe", "ping"), "none of http"),
-        (("Probe", "tcp:"), "there is no Port"),
-        (("Probe", "exec:"), "none of http"),
-        (("Probe", "exec:/bin/sh -c \"true"), "a quote has no end"),
+        (("Probe", "ping"), "expected http"),
+        (("Probe", "tcp:"), "no port is given"),
+        (("Probe", "exec:"), "expected http"),
+        (("Probe", "exec:/bin/sh -c \"true"), "unterminated quote"),
         (("Address", "0.0.0.0"), "address: Invalid value"),
         (("Grace", "-1"), "number of seconds"),
         (("Address", "x"), "address"),
-        (("Ports_", "1"), "Ports_ is not known: Name, "),
+        (("Ports_", "1"), "Ports_ is not a known key; valid keys are Name, "),
     ] {
         let said = pairs(&[("Name", "web"), pair]).unwrap_err();
         assert!(said.contains(part), "{pair:?}: {said}");
@@ -163,7 +163,7 @@ fn pairs_say_the_same_in_units_and_labels() {
 }
 
 #[test]
-fn labels_change_a_part_of_the_hash_and_ports_the_other() {
+fn hash_separates_mutable_and_immutable_fields() {
     let hash = |text: &str, run: &str| {
         let pod = place(&read(text).unwrap()[0], at("web.yaml", run)).unwrap();
         annotation(&pod, workload::HASH).split_once('-').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap()
@@ -172,14 +172,14 @@ fn labels_change_a_part_of_the_hash_and_ports_the_other() {
     assert_eq!(base, hash("{ports: [80], name: web}", ""));
     let labelled = hash("{name: web, ports: [80], labels: {a: b}}", "");
     assert!(base.0 == labelled.0 && base.1 != labelled.1);
-    assert_ne!(base.0, hash("{name: web, ports: [80]}", "2").0, "another run is another pod");
+    assert_ne!(base.0, hash("{name: web, ports: [80]}", "2").0, "a new run must replace the pod");
     for other in ["{name: web, ports: [81]}", "{name: web, ports: [80], address: 10.0.0.9}"] {
         assert_ne!(base.0, hash(other, "").0, "{other}");
     }
 }
 
 #[test]
-fn the_short_probe_names_its_scheme() {
+fn compact_probe_sets_scheme() {
     for (probe, scheme, path) in [("http:/up", "HTTP", "/up"), ("https:/up", "HTTPS", "/up"), ("https", "HTTPS", "/")] {
         let spec = pairs(&[("Name", "web"), ("Port", "8443"), ("Probe", probe)]).unwrap().spec.unwrap();
         let get = spec.containers[0].readiness_probe.clone().unwrap().http_get.unwrap();

@@ -1,4 +1,5 @@
-//! The laws, over random hosts and random states of the cluster; a model of the servers executes the ops.
+//! Tests of the reconciliation invariants, including property tests over random hosts and cluster states. A model of
+//! the servers applies the writes.
 
 use super::*;
 use crate::workload::desired::{Details, Found, MOST, PATIENCE_MS, Unit, Word, Words, Workload};
@@ -14,7 +15,7 @@ fn desired(words: &Words, node: &str, now_ms: u64) -> Desired {
     crate::workload::desired::with_owners(words, node, now_ms, &Owners::default())
 }
 
-/// Pods of the node, as the servers have them.
+/// A model of the servers that stores the node's pods.
 #[derive(Clone, Debug, Default)]
 struct Servers {
     pods: BTreeMap<NamespacedName, Pod>,
@@ -31,7 +32,7 @@ impl Servers {
                     let kept = live.metadata.clone().unwrap();
                     let given = pod.metadata.clone().unwrap();
                     live.metadata = Some(ObjectMeta { labels: given.labels, annotations: given.annotations, ..kept });
-                    assert_eq!(live.spec, pod.spec, "{name}: the servers refuse another spec");
+                    assert_eq!(live.spec, pod.spec, "{name}: the servers reject a change of spec");
                 }
                 Op::Replace { uid, pod } => {
                     self.held(name, uid);
@@ -59,12 +60,12 @@ impl Servers {
         self.uids += 1;
         let mut pod = pod.clone();
         pod.metadata.as_mut().unwrap().uid = format!("new-{}", self.uids);
-        assert!(self.pods.insert(name.clone(), pod).is_none(), "{name} is there");
+        assert!(self.pods.insert(name.clone(), pod).is_none(), "{name} already exists");
     }
 
     fn held(&mut self, name: &NamespacedName, uid: &str) -> &mut Pod {
-        let pod = self.pods.get_mut(name).unwrap_or_else(|| panic!("{name} is not there"));
-        assert_eq!(super::uid(pod), uid, "{name} is another");
+        let pod = self.pods.get_mut(name).unwrap_or_else(|| panic!("{name} does not exist"));
+        assert_eq!(super::uid(pod), uid, "{name} has a different UID");
         pod
     }
 }
@@ -119,7 +120,7 @@ fn any_word() -> impl Strategy<Value = Word> {
         prop::option::of(prop_oneof![Just(0), Just(PATIENCE_MS)].prop_map(|since| (since, "no".to_owned())));
     (prop::bool::weighted(0.1), prop::option::weighted(0.8, any_found()), unreadable).prop_map(
         |(off, found, unreadable)| {
-            // What was never read can't be read.
+            // A source without a snapshot is always unreadable.
             let unreadable = unreadable.or_else(|| found.is_none().then(|| (0, "no".to_owned())));
             Word { off, asked: false, found, unreadable }
         },
@@ -130,7 +131,7 @@ fn any_words() -> impl Strategy<Value = Words> {
     prop::collection::vec(any_word(), 4).prop_map(|words| Source::ALL.into_iter().zip(words).collect())
 }
 
-/// A pod as somebody left it: of a workload, or not ours in one way or another.
+/// Generates an existing pod, which may or may not belong to a workload of this node.
 fn any_pod() -> impl Strategy<Value = Pod> {
     let name = prop_oneof![Just("web"), Just("db"), Just("api"), Just("old")];
     let source = prop_oneof![4 => (0..4_usize).prop_map(|n| Source::ALL[n].name()), 1 => Just("api")];
@@ -171,7 +172,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_was_written_leaves_nothing_to_write(
+    fn applied_plan_leaves_nothing_to_write(
         words in any_words(),
         pods in prop::collection::vec(any_pod(), 0..4),
         own in any::<bool>(),
@@ -187,13 +188,13 @@ proptest! {
         for (name, pod) in &before {
             let after = servers.pods.get(name);
             let Some(mark) = Mark::of(pod, NODE) else {
-                prop_assert_eq!(after, Some(pod), "not ours, and touched");
+                prop_assert_eq!(after, Some(pod), "modified a pod that is not a workload of this node");
                 continue;
             };
             let wanted = desired.pods.get(name);
             match wanted {
                 None if desired.absent(mark.source, mark.origin) == Absent::Unknown => {
-                    prop_assert_eq!(after, Some(pod), "nothing is known, and it was touched");
+                    prop_assert_eq!(after, Some(pod), "modified a pod whose workload is unknown");
                 }
                 None => prop_assert!(after.is_none_or(is_marked)),
                 Some(wanted) if wanted.state == State::Stopped => prop_assert_eq!(after, None),
@@ -207,10 +208,10 @@ proptest! {
     }
 
     #[test]
-    fn the_answer_does_not_hang_on_the_order_of_reading(words in any_words()) {
+    fn desired_pods_do_not_depend_on_scan_order(words in any_words()) {
         let mut turned = words.clone();
         for found in turned.values_mut().filter_map(|word| word.found.as_mut()) {
-            // Of one origin, its own order counts.
+            // The sort is stable, because the order within one origin is significant.
             found.workloads.sort_by(|one, other| other.origin.cmp(&one.origin));
         }
         prop_assert_eq!(desired(&words, NODE, 0), desired(&turned, NODE, 0));
@@ -241,19 +242,19 @@ fn only_op(servers: &Servers, words: &Words) -> Option<Op> {
 }
 
 #[test]
-fn a_label_keeps_the_incarnation_and_a_port_does_not() {
+fn label_change_updates_and_port_change_replaces() {
     let (servers, _) = running(workload("web", "a", "v1", 80));
     let change = |label, port| only_op(&servers, &of(Source::File, vec![workload("web", "a", label, port)]));
     assert_eq!(change("v1", 80), None);
     assert!(matches!(change("v2", 80), Some(Op::Update { uid, .. }) if uid == "new-1"));
     assert!(matches!(change("v1", 81), Some(Op::Replace { .. })));
-    // It moved to another file: the same pod.
+    // Moving a workload to another file keeps its pod.
     let moved = of(Source::File, vec![workload("web", "b", "v1", 80)]);
     assert!(matches!(only_op(&servers, &moved), Some(Op::Update { .. })));
 }
 
 #[test]
-fn what_somebody_takes_out_stays_out_until_its_grace_is_over_or_it_is_started_anew() {
+fn externally_deleted_pod_is_replaced_only_after_restart() {
     let (mut servers, desired) = running(workload("web", "a", "v1", 80));
     let name = servers.pods.keys().next().unwrap().clone();
     servers.pods.get_mut(&name).unwrap().metadata.as_mut().unwrap().deletion_timestamp = "x".into();
@@ -264,15 +265,15 @@ fn what_somebody_takes_out_stays_out_until_its_grace_is_over_or_it_is_started_an
     let (unmarked, _) = running(workload("web", "a", "v1", 80));
     assert!(
         matches!(only_op(&unmarked, &restarted), Some(Op::Replace { .. })),
-        "it begins, whatever the one before did"
+        "a restart replaces the pod whether or not it was terminating"
     );
-    // A mark of our own, of a file that came back, is no wish of anybody's.
+    // If this agent marked the pod and the file has reappeared, the pod is replaced at once.
     let own = BTreeSet::from(["new-1".to_owned()]);
     assert!(matches!(&reconcile(&desired, &servers.pods, (NODE, &own)).ops[..], [(_, Op::Replace { .. })]));
 }
 
 #[test]
-fn of_two_with_one_name_the_first_source_counts_and_the_other_is_named() {
+fn name_conflict_prefers_first_source_and_reports_others() {
     let mut words = of(Source::File, vec![workload("web", "b.yaml", "v1", 80), workload("web", "a.yaml", "v2", 81)]);
     words.extend(of(Source::Docker, vec![workload("web", "c1", "v3", 82), workload("db", "c2", "v3", 83)]));
     let desired = desired(&words, NODE, 0);
@@ -280,12 +281,12 @@ fn of_two_with_one_name_the_first_source_counts_and_the_other_is_named() {
     assert_eq!(desired.pods[&NamespacedName::new("default", "web-n1")].origin, "a.yaml");
     let said: Vec<String> = desired.problems.iter().map(ToString::to_string).collect();
     assert_eq!(said.len(), 2, "{said:?}");
-    assert!(said[0].starts_with("file b.yaml: pod default/web-n1 is file a.yaml's already"), "{said:?}");
-    assert!(said[1].starts_with("docker c1: pod default/web-n1 is file a.yaml's already"), "{said:?}");
+    assert!(said[0].starts_with("file b.yaml: pod name default/web-n1 is already used by file a.yaml"), "{said:?}");
+    assert!(said[1].starts_with("docker c1: pod name default/web-n1 is already used by file a.yaml"), "{said:?}");
 }
 
 #[test]
-fn what_ended_leaves_its_name_to_what_was_made_anew() {
+fn recreated_container_takes_name_of_stopped_one() {
     let is = |first: State, second: State| {
         let one = |origin: &str, state: State| Workload { state, ..workload("web", origin, "v1", 80) };
         let desired = desired(&of(Source::Docker, vec![one("web-1", first), one("web-2", second)]), NODE, 0);
@@ -299,7 +300,8 @@ fn what_ended_leaves_its_name_to_what_was_made_anew() {
     assert_eq!(is(running.clone(), running), ("web-1".to_owned(), 0));
 }
 
-/// Brings the servers to the pods of these containers, as an agent without memory would. Returns name and uid by origin.
+/// Reconciles the servers with these containers, as a newly started agent would. Returns each pod's name and UID by
+/// origin.
 fn converge(servers: &mut Servers, containers: &[(String, State)]) -> BTreeMap<String, (String, String)> {
     let replica =
         |(origin, state): &(String, State)| Workload { state: state.clone(), ..workload("web", origin, "v1", 80) };
@@ -323,7 +325,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_replica_has_a_pod_that_no_other_replica_disturbs(
+    fn replica_pods_are_unaffected_by_other_replicas(
         changes in prop::collection::vec((0..4_u8, prop::option::of(any_state())), 1..12),
     ) {
         let (mut servers, mut containers, mut before) = (Servers::default(), BTreeMap::new(), BTreeMap::new());
@@ -346,7 +348,7 @@ proptest! {
 }
 
 #[test]
-fn replicas_keep_their_names_before_the_view_has_their_pods() {
+fn replicas_keep_names_before_view_has_their_pods() {
     let replicas =
         |origins: &[&str]| of(Source::Podman, origins.iter().map(|one| workload("web", one, "v1", 80)).collect());
     let first = desired(&replicas(&["b"]), NODE, 0);
@@ -356,7 +358,7 @@ fn replicas_keep_their_names_before_the_view_has_their_pods() {
 }
 
 #[test]
-fn a_replica_does_not_take_the_name_of_one_whose_state_is_unknown() {
+fn replica_does_not_take_name_of_unknown_replica() {
     let mut servers = Servers::default();
     converge(&mut servers, &[("b".to_owned(), State::Running(None))]);
     let workloads = vec![workload("web", "a", "v1", 80)];
@@ -377,7 +379,7 @@ fn every_replica_conflicts_with_an_earlier_source() {
 }
 
 #[test]
-fn what_is_wrong_keeps_its_pod_only_while_it_runs() {
+fn invalid_workload_keeps_pod_only_while_running() {
     let (servers, _) = running(workload("web", "a", "v1", 80));
     let wrong = |alive: &[&str]| {
         let alive = Some(alive.iter().map(|origin| (*origin).to_owned()).collect());
@@ -389,38 +391,38 @@ fn what_is_wrong_keeps_its_pod_only_while_it_runs() {
 }
 
 #[test]
-fn a_name_that_is_taken_by_no_workload_is_reported_and_left_alone() {
+fn reports_name_conflict_with_unmanaged_pod() {
     let (mut servers, desired) = running(workload("web", "a", "v1", 80));
     servers.pods.values_mut().next().unwrap().metadata.as_mut().unwrap().annotations.clear();
     let plan = reconcile(&desired, &servers.pods, (NODE, &BTreeSet::new()));
     assert_eq!((plan.ops.len(), plan.problems.len()), (0, 1));
-    assert!(plan.problems[0].to_string().contains("is no workload of this node: delete it"), "{:?}", plan.problems);
+    assert!(plan.problems[0].to_string().contains("is not a workload of this node: delete it"), "{:?}", plan.problems);
 }
 
 #[test]
-fn a_source_that_can_not_be_read_keeps_its_pods_for_some_minutes() {
+fn unreadable_source_keeps_pods_during_grace_period() {
     let (servers, _) = running(workload("web", "a", "v1", 80));
     let mut word = Word::unread(0, false);
     let plan = |word: &Word, now| {
         let words: Words = [(Source::File, word.clone())].into();
         reconcile(&desired(&words, NODE, now), &servers.pods, (NODE, &BTreeSet::new()))
     };
-    assert_eq!(plan(&word, 1), Plan::default(), "it was not read yet, which is no news");
+    assert_eq!(plan(&word, 1), Plan::default(), "a pending first scan is not a problem");
     word.take(Err("no folder".into()), 5);
     let early = plan(&word, PATIENCE_MS - 1);
     assert_eq!((early.ops.len(), early.problems.len()), (0, 1));
-    assert!(early.problems[0].what.contains("no folder; 1 of its pods stay"), "{early:?}");
+    assert!(early.problems[0].what.contains("no folder; keeping 1 of its pods"), "{early:?}");
     assert!(matches!(&plan(&word, PATIENCE_MS).ops[..], [(_, Op::Mark { grace: 30, .. })]));
-    // What was read once counts as long.
+    // The last successful scan stays valid for the same grace period.
     word.take(Ok(Found { workloads: vec![workload("web", "a", "v1", 80)], ..Found::default() }), 7);
     word.take(Err("gone".into()), 9);
     assert_eq!(plan(&word, PATIENCE_MS).ops, []);
     assert_eq!(plan(&word, PATIENCE_MS + 9).ops.len(), 1);
-    assert!(matches!(&plan(&Word::off(), 0).ops[..], [(_, Op::Mark { .. })]), "nobody looks there any more");
+    assert!(matches!(&plan(&Word::off(), 0).ops[..], [(_, Op::Mark { .. })]), "the pods of a disabled source terminate");
 }
 
 #[test]
-fn one_workload_too_many_changes_nothing() {
+fn workloads_over_limit_are_ignored() {
     let many = |count: usize| (0..count).map(|n| workload(&format!("w{n:04}"), &format!("f{n:04}"), "v", 80)).collect();
     let full = desired(&of(Source::File, many(MOST)), NODE, 0);
     assert_eq!((full.pods.len(), full.problems.len()), (MOST, 0));
@@ -430,7 +432,7 @@ fn one_workload_too_many_changes_nothing() {
 }
 
 #[test]
-fn a_workload_with_a_unit_does_what_the_unit_does() {
+fn bound_workload_follows_unit_state() {
     let bound = |units: &[(&str, State)], word: Word| {
         let mut workload = workload("web", "a", "v1", 80);
         workload.form.unit = Some("web.service".into());
@@ -449,7 +451,7 @@ fn a_workload_with_a_unit_does_what_the_unit_does() {
     let running = bound(&[("web.service", State::Running(None))], Word::default());
     let wanted = &running.pods[&name];
     assert_eq!((wanted.run.as_str(), wanted.user.as_str(), &wanted.state), ("i1", "www", &State::Running(None)));
-    assert_eq!(bound(&[], Word::default()).pods[&name].state, State::Stopped, "systemd doesn't know it");
+    assert_eq!(bound(&[], Word::default()).pods[&name].state, State::Stopped, "a unit that systemd does not list counts as stopped");
     for (word, part) in
         [(Word::off(), "--systemd off"), (Word { unreadable: Some((0, "no bus".into())), ..Word::default() }, "no bus")]
     {
