@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tokio::sync::watch;
 
-/// The limits of a report; see sync.proto.
+/// Maximum number of Services in a condition. This and the next three limits are documented in sync.proto.
 const MAX_SERVICES: usize = 100;
 pub(super) const MAX_TEXT_BYTES: usize = 1_024;
 const MAX_OVERLAPS: usize = 256;
 const MAX_ADDRESSES: usize = 32;
-/// Overlaps that a message names.
+/// Maximum number of overlaps listed in a message.
 const NAMED_OVERLAPS: usize = 4;
 
 /// The type of the firewall's condition.
@@ -25,7 +25,7 @@ pub const FIREWALL: &str = "FirewallAllowsServices";
 pub struct Reporter(watch::Sender<HostReport>);
 
 impl Reporter {
-    /// Receives each change of the report.
+    /// Returns a receiver that is notified of each change to the report.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<HostReport> {
         self.0.subscribe()
@@ -36,7 +36,7 @@ impl Reporter {
         self.0.send_if_modified(|report| replace(report, conditions));
     }
 
-    /// Does the same, and replaces the overlaps and the additional addresses in the same report.
+    /// Like [`Self::set_conditions`], but also replaces the overlaps and the additional addresses in the same update.
     pub fn set_all(&self, conditions: Vec<HostCondition>, overlaps: &[Overlap], addresses: &[IpAddr]) {
         let overlaps: Vec<_> = overlaps.iter().take(MAX_OVERLAPS).map(Into::into).collect();
         let addresses: Vec<_> = addresses.iter().take(MAX_ADDRESSES).map(ToString::to_string).collect();
@@ -48,6 +48,7 @@ impl Reporter {
     }
 }
 
+/// Inserts or replaces `conditions` by type, and returns whether the report changed.
 fn replace(report: &mut HostReport, conditions: Vec<HostCondition>) -> bool {
     let mut changed = false;
     for condition in conditions {
@@ -107,7 +108,7 @@ fn truncated(text: &str) -> String {
     text[..end].to_owned()
 }
 
-/// Appends the error of the agent's own attempt to fix it.
+/// Appends `error`, the result of the agent's own attempt to fix the problem, to `message`.
 fn with_error(message: String, error: Option<&std::io::Error>) -> String {
     error.map_or(message.clone(), |error| format!("{message} ({error})"))
 }
@@ -208,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlap_is_a_warning_until_a_cluster_ip_lies_in_it() {
+    fn overlap_warns_until_cluster_ip_conflicts() {
         let overlaps = [Overlap {
             net: "10.100.0.0/24".parse().unwrap(),
             range: "10.96.0.0/12".parse().unwrap(),
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_changed_condition_wakes_the_stream() {
+    fn notifies_only_when_condition_changes() {
         let reporter = Reporter::default();
         reporter.set_conditions(vec![conntrack(true, None), node_address(None)]);
         let receiver = reporter.subscribe();

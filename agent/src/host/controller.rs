@@ -1,5 +1,7 @@
-//! The reconcile loop's side of the host: turns host changes into new facts for the rules, and applies the host settings
-//! once the rules are in place. Both happen before the loop acknowledges a revision.
+//! Host management within the reconcile loop.
+//!
+//! [`HostController`] turns host changes into new facts for rule planning, and applies the host settings once the rules
+//! are installed. Both happen before the loop acknowledges a revision.
 
 use crate::host::conditions::{self, Reporter};
 use crate::host::firewall::probes::Context;
@@ -20,7 +22,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// What the controller follows.
+/// The channels that [`HostController`] reads.
 pub struct Inputs {
     /// The host's network.
     pub network: watch::Receiver<Network>,
@@ -32,28 +34,28 @@ pub struct Inputs {
     pub discovered: watch::Receiver<Vec<PublishedPort>>,
 }
 
-/// What the controller publishes.
+/// The channels that [`HostController`] publishes to.
 pub struct Outputs {
     /// The node's primary address.
     pub node_ip: watch::Sender<IpAddr>,
-    /// Its conditions.
+    /// Publishes the node's host conditions.
     pub reporter: Reporter,
-    /// The Services' needs, and with them what the firewall check works on.
+    /// Input of the firewall check: the Services' requirements and, once rules are installed, the node's context.
     pub firewall: watch::Sender<(Usage, Option<Context>)>,
 }
 
 /// The rules that new facts invalidate.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Invalidated {
-    /// None: the facts are unchanged.
+    /// No rules: the facts are unchanged.
     Nothing,
-    /// Those of these Services.
+    /// The rules of these Services.
     Services(BTreeSet<NamespacedName>),
-    /// All, including the fixed ones.
+    /// All rules, including the fixed ones.
     Everything,
 }
 
-/// Follows and configures the host for the reconcile loop. Its methods block briefly.
+/// Monitors and configures the host for the reconcile loop. Its methods block briefly.
 pub struct HostController {
     options: Options,
     inputs: Inputs,
@@ -172,7 +174,8 @@ impl HostController {
         self.network = Arc::new(network);
     }
 
-    /// Replaces a node address that was chosen automatically and is gone with the source address towards a server.
+    /// If the automatically chosen node address has disappeared, replaces it with the source address of the route to a
+    /// server.
     fn follow_node_ip(&mut self, servers: &[IpAddr]) {
         let old = *self.outputs.node_ip.borrow();
         if !self.options.follows_node_ip || old.is_loopback() || self.network.address(old).is_some() {
@@ -195,7 +198,7 @@ impl HostController {
         std::iter::once(*self.outputs.node_ip.borrow()).chain(self.options.other_node_ip).collect()
     }
 
-    /// Records the needs of the Services that are being compiled; `None` means all of the view.
+    /// Records the requirements of the Services in `names`, or of all Services in the view if `names` is `None`.
     pub fn note_services(&mut self, view: &NodeView, names: Option<&BTreeSet<NamespacedName>>, facts: &NodeFacts) {
         if names.is_some_and(BTreeSet::is_empty) {
             return;

@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_ips_conflict_with_networks_that_can_be_avoided() {
+    fn cluster_ips_conflict_with_avoidable_networks() {
         let mut network = host(&[("eth0", "10.100.0.11/24")]);
         network.routes.push(route("10.0.0.0/8", Some("10.100.0.1")));
         network.resolvers = ips(&["10.96.0.10"]);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_in_the_range_stops_the_drop_but_disables_no_service() {
+    fn peer_in_range_marks_it_shared_without_disabling_services() {
         let network = host(&[("eth0", "192.0.2.1/24")]);
         assert_eq!(protected(&network, &["192.0.2.2"]), HostFacts::default());
         let facts = protected(&network, &["10.96.0.80"]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn only_containers_on_a_bridge_of_the_host_are_reached_directly() {
+    fn publishes_only_containers_on_host_bridges() {
         let network = host(&[("eth0", "10.0.0.11/24"), ("docker0", "172.17.0.1/16")]);
         let port = |host_port, container: &str| PublishedPort {
             protocol: Protocol::Tcp,

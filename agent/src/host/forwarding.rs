@@ -1,7 +1,8 @@
 //! Enables packet forwarding for Service traffic on a host that does not forward.
 //!
-//! The host must not become a router, so the data plane's [`TransitGuard`] is installed first. The guard has to go as soon
-//! as the administrator or a container engine enables forwarding, so the agent leaves the switch that they use untouched:
+//! The host must not become a router, so the data plane's [`TransitGuard`] is installed first. The guard must be
+//! removed as soon as the administrator or a container engine enables forwarding. To detect that, the agent leaves the
+//! sysctl that they use untouched:
 //!
 //! - IPv4 is enabled per interface, and `net.ipv4.ip_forward` stays 0.
 //! - IPv6 needs `conf.all.forwarding`. The per-interface values, `default` included, are then put back, which also keeps
@@ -25,7 +26,7 @@ pub struct Forwarding {
     ipv6_default: bool,
 }
 
-/// Where the agent enabled forwarding.
+/// The interfaces and families for which the agent enabled forwarding.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Enabled {
@@ -65,7 +66,8 @@ impl Forwarding {
         enabled.ipv6 &= !(self.ipv6_all && self.ipv6_default);
     }
 
-    /// The guard that must be in place while the agent keeps forwarding enabled; `None` if the host forwards by itself.
+    /// Returns the guard required while the agent keeps forwarding enabled; `None` if the host has forwarding enabled
+    /// anyway.
     #[must_use]
     pub fn guard(&self, family: Family, enabled: &Enabled, network: &Network) -> Option<TransitGuard> {
         let interfaces = match family {
@@ -84,7 +86,7 @@ impl Forwarding {
 }
 
 impl Enabled {
-    /// What may be enabled behind these guards.
+    /// Returns the forwarding that is safe to enable while `guards` are installed.
     #[must_use]
     pub fn behind<'a>(guards: impl Iterator<Item = &'a TransitGuard>) -> Self {
         let mut enabled = Self::default();
@@ -95,7 +97,7 @@ impl Enabled {
         enabled
     }
 
-    /// Enables forwarding as `self` says, and disables it where only `before` has it.
+    /// Enables the forwarding listed in `self`, and disables what only `before` lists.
     ///
     /// # Errors
     /// The first sysctl that cannot be written.
@@ -133,7 +135,7 @@ fn set_ipv6(enabled: bool, network: &Network) -> io::Result<()> {
     restored.fold(written, Result::and)
 }
 
-/// True for an interface name that can stand in a rule without quoting or acting as a wildcard.
+/// Returns whether an interface name can appear in a rule unquoted and contains no wildcard.
 fn is_plain(name: &str) -> bool {
     !name.starts_with('-') && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
 }
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guard_stays_while_only_the_agent_enabled_forwarding() {
+    fn keeps_guard_while_only_agent_enabled_forwarding() {
         let off = Forwarding { ipv4_disabled: ["eth0".into(), "a\"b".into()].into(), ..Forwarding::default() };
         let planned = guards(&off, &mut Enabled::default());
         let mut enabled = Enabled::behind(planned.iter());
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guard_goes_when_the_host_enables_forwarding() {
+    fn removes_guard_when_host_enables_forwarding() {
         let mut enabled = Enabled { ipv4: ["eth0".into()].into(), ipv6: true };
         let on = Forwarding { ipv4_all: true, ipv6_all: true, ipv6_default: true, ..Forwarding::default() };
         assert_eq!(guards(&on, &mut enabled), []);

@@ -1,9 +1,11 @@
-//! The host around the data plane: its addresses, routes, forwarding settings and firewall.
+//! Manages the host configuration that the data plane depends on: addresses, routes, forwarding and the firewall.
 //!
-//! `watch` follows the network, and [`HostController`] turns it into facts for the rules and applies `settings`. `firewall` keeps
-//! Service traffic accepted and finds the rules that still block it. Both publish `conditions`.
+//! `watch` monitors the network, and [`HostController`] derives the facts for rule planning from it and applies
+//! `settings`. `firewall` keeps Service traffic accepted and finds the rules that still block it. Both publish
+//! `conditions`.
 //!
-//! INVARIANT: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every change.
+//! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
+//! change.
 
 pub mod conditions;
 mod controller;
@@ -57,27 +59,27 @@ pub struct Options {
     other_node_ip: Option<IpAddr>,
 }
 
-/// The host's connections to the agent's other tasks.
+/// The handles through which the agent's other tasks interact with host management.
 pub struct Host {
-    /// For the reconcile loop; `None` in dry-run mode.
+    /// The controller that the reconcile loop drives; `None` in dry-run mode.
     pub controller: Option<HostController>,
     /// The node's primary address.
     pub node_ip: channel::Receiver<IpAddr>,
     /// The report for the servers.
     pub report: channel::Receiver<HostReport>,
-    /// Where the container engines' published ports go.
+    /// Channel on which to send the ports that container engines publish.
     pub published: channel::Sender<PublishedBySource>,
 }
 
 impl Host {
-    /// A host that is neither examined nor changed.
+    /// Creates handles that neither inspect nor change the host.
     #[must_use]
     pub fn unmanaged(node_ip: IpAddr) -> Self {
         let (node_ip, report) = (channel::channel(node_ip).1, Reporter::default().subscribe());
         Self { controller: None, node_ip, report, published: channel::Sender::default() }
     }
 
-    /// Starts following the host, and opens its firewall for Service traffic.
+    /// Starts monitoring the host, and opens its firewall for Service traffic.
     ///
     /// # Errors
     /// The host's network cannot be read.

@@ -24,11 +24,11 @@ pub struct Network {
 /// A network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {
-    /// Its name.
+    /// Interface name.
     pub name: String,
-    /// It is a bridge.
+    /// Whether the interface is a bridge.
     pub is_bridge: bool,
-    /// Set if it is a port of a bridge.
+    /// Set if the interface is a port of a bridge.
     pub port: Option<BridgePort>,
 }
 
@@ -61,9 +61,9 @@ pub struct Route {
     pub destination: IpNet,
     /// False for blackhole, unreachable, prohibit and throw routes.
     pub delivers: bool,
-    /// It is in the main table.
+    /// Whether the route is in the main table.
     pub is_main: bool,
-    /// Fairlead added it.
+    /// Whether Fairlead added the route.
     pub is_ours: bool,
     /// Next hops.
     pub gateways: Vec<IpAddr>,
@@ -195,21 +195,21 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn advertised_addresses_come_first_unless_they_are_not_assigned() {
+    fn advertised_addresses_come_first_unless_unassigned() {
         let network = host(&[("docker0", "10.0.0.1/24"), ("pub", "198.51.100.2/24"), ("eth0", "203.0.113.9/24")]);
         assert_eq!(network.node_addresses(&ips(&["203.0.113.9"])), ips(&["203.0.113.9", "198.51.100.2", "10.0.0.1"]));
         assert_eq!(network.node_addresses(&ips(&["192.0.2.1"])).last(), ips(&["192.0.2.1"]).first());
     }
 
     #[test]
-    fn a_container_bridge_does_not_make_a_host_multihomed() {
+    fn container_bridge_does_not_count_as_multihomed() {
         assert!(!host(&[("eth0", "10.0.0.1/24"), ("docker0", "172.17.0.1/16")]).is_multihomed(Family::V4));
         let two = host(&[("eth0", "10.0.0.1/24"), ("br0", "198.51.100.2/24")]);
         assert_eq!(Family::ALL.map(|family| two.is_multihomed(family)), [true, false]);
     }
 
     #[test]
-    fn resolvers_are_read_and_everything_else_is_ignored() {
+    fn parses_only_valid_nameserver_lines() {
         let text =
             "# nameserver 1.1.1.1\nnameserver 10.0.0.2 # office\r\n nameserver\tfe80::1%eth0\nnameserver x\nsearch a\n";
         assert_eq!(parse_resolvers(text), ips(&["10.0.0.2", "fe80::1"]));

@@ -16,14 +16,14 @@ pub struct Overlap {
     pub net: IpNet,
     /// The Service range.
     pub range: IpNet,
-    /// What it is to the host.
+    /// The role of `net` on the host, for messages, such as "the network of eth0".
     pub description: String,
-    /// It is the address of a DNS resolver, which may be a ClusterIP on purpose.
+    /// Whether `net` is the address of a DNS resolver, which may be a ClusterIP on purpose.
     pub is_resolver: bool,
 }
 
 impl Overlap {
-    /// True if it contains the whole range, so that no ClusterIP can avoid it.
+    /// Returns whether the network contains the whole range, so that no ClusterIP can avoid it.
     #[must_use]
     pub fn covers_range(&self) -> bool {
         self.net.contains(&self.range)
@@ -36,7 +36,8 @@ impl From<&Overlap> for HostNetwork {
     }
 }
 
-/// Returns the overlaps, largest first. One that lies inside another is left out, unless that one covers its range.
+/// Returns the overlaps, largest first. An overlap inside another is omitted, unless the outer one covers the whole
+/// range.
 #[must_use]
 pub fn find(network: &Network, ranges: &[IpNet], servers: &[IpAddr]) -> Vec<Overlap> {
     let mut overlaps = Vec::new();
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lan_in_the_range_is_named_once() {
+    fn reports_overlapping_lan_once() {
         let mut network = host(&[("eth0", "10.100.0.11/24"), ("eth1", "fd00:96::1:5/120")]);
         network.routes.push(route("0.0.0.0/0", Some("10.100.0.1")));
         assert_eq!(
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_gateways_servers_and_resolvers_count() {
+    fn reports_routes_gateways_servers_and_resolvers() {
         let mut network = host(&[("eth0", "192.0.2.1/24")]);
         network.routes.extend([route("10.97.0.0/16", Some("192.0.2.9")), route("0.0.0.0/0", Some("10.98.0.1"))]);
         network.resolvers = ips(&["10.100.0.53", "192.0.2.53"]);
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn default_routes_blackholes_and_routes_for_the_range_do_not_count() {
+    fn ignores_default_blackhole_and_exact_range_routes() {
         let mut network = host(&[("eth0", "192.0.2.1/24")]);
         network.routes.extend(["0.0.0.0/1", "10.96.0.0/12", "::/0"].map(|net| route(net, None)));
         network.routes.push(Route { delivers: false, ..route("10.0.0.0/8", None) });
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_that_covers_the_range_hides_nothing_inside_it() {
+    fn reports_overlaps_inside_covering_network() {
         let network = host(&[("eth0", "10.100.0.11/8")]);
         assert_eq!(found(&network, &[]), ["10.0.0.0/8 is the network of eth0", "10.100.0.11/32 is an address of eth0"]);
     }

@@ -1,5 +1,7 @@
-//! The file `host.json` in the state directory: the host settings that the agent changed, so that a later run can tell
-//! them from an administrator's and `agent cleanup` can undo them, and the published ports that it last saw.
+//! The file `host.json` in the state directory.
+//!
+//! It records the host settings that the agent changed, so that a later run can distinguish them from an
+//! administrator's and `agent cleanup` can undo them. It also stores the last known published ports.
 
 use crate::host::forwarding::Enabled;
 use crate::plan::published::PublishedPort;
@@ -18,11 +20,12 @@ const MAX_BYTES: u64 = 64 << 20;
 #[serde(default)]
 pub struct Record {
     boot_id: String,
-    /// The advertised addresses that an interface has had. This tells a removed address from one behind NAT.
+    /// The advertised addresses that were ever assigned to an interface. Distinguishes a removed address from one
+    /// behind NAT.
     pub assigned: BTreeSet<IpAddr>,
-    /// Where the agent enabled forwarding.
+    /// The forwarding that the agent enabled.
     pub forwarding: Enabled,
-    /// The agent set `nf_conntrack_tcp_be_liberal`.
+    /// Whether the agent set `nf_conntrack_tcp_be_liberal`.
     pub conntrack_liberal: bool,
     /// The IPVS sysctls that the agent changed, by path, with their previous values.
     pub ipvs_sysctls: BTreeMap<String, i64>,
@@ -56,7 +59,7 @@ impl Record {
     /// Replaces the file.
     ///
     /// # Errors
-    /// The file system's.
+    /// The file cannot be written or renamed.
     pub fn save(&self, directory: &Path) -> io::Result<()> {
         std::fs::write(directory.join(TEMPORARY_FILE), serde_json::to_vec(self)?)?;
         std::fs::rename(directory.join(TEMPORARY_FILE), directory.join(FILE))
@@ -65,7 +68,7 @@ impl Record {
     /// Deletes the file, if it exists.
     ///
     /// # Errors
-    /// The file system's.
+    /// The file exists and cannot be deleted.
     pub fn remove(directory: &Path) -> io::Result<()> {
         match std::fs::remove_file(directory.join(FILE)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -79,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changed_settings_are_forgotten_at_a_reboot() {
+    fn discards_changed_settings_after_reboot() {
         let directory = tempfile::tempdir().unwrap();
         let assigned = BTreeSet::from(["10.0.0.11".parse().unwrap()]);
         let record = Record { assigned, conntrack_liberal: true, ..Record::load(directory.path()) };
@@ -90,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_gives_an_empty_record() {
+    fn loads_damaged_file_as_empty_record() {
         let directory = tempfile::tempdir().unwrap();
         let empty = Record::load(directory.path());
         for damaged in [&b""[..], b"{\"conntrack_liberal\": tr", b"\xff\xfe", b"[1]"] {

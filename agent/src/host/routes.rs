@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Routes that are added at most.
+/// Maximum number of routes that the agent adds.
 const MAX_ROUTES: usize = 1_024;
 
 /// The outgoing interface and source address of a route.
@@ -44,7 +44,7 @@ pub fn plan(network: &Network, node_ips: &[IpAddr], destinations: impl Iterator<
     plan
 }
 
-/// The routes that Fairlead has.
+/// Returns Fairlead's routes in the main table.
 #[must_use]
 pub fn installed(network: &Network) -> BTreeMap<IpNet, Option<Via>> {
     let ours = network.routes.iter().filter(|route| route.is_ours && route.is_main);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_added_only_where_none_of_the_hosts_delivers() {
+    fn adds_route_only_without_usable_host_route() {
         let default = || route("0.0.0.0/0", Some("10.0.0.1"));
         let blackhole = |net| Route { delivers: false, ..route(net, None) };
         let range = || vec!["10.96.0.0/12".to_owned()];

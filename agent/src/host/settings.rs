@@ -17,24 +17,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
-/// What the settings depend on.
+/// The inputs that determine the host settings.
 pub struct Needs<'a> {
     /// The host's network.
     pub network: &'a Network,
-    /// The facts of the rules that the kernel has.
+    /// The facts that the installed rules were planned from.
     pub facts: &'a NodeFacts,
-    /// What the Services need.
+    /// The Services' requirements.
     pub usage: &'a Usage,
     /// The families that have rules.
     pub families: &'a [Family],
-    /// The agent may change settings. Otherwise it only reports on them.
+    /// Whether the agent may change settings. Otherwise it only reports on them.
     pub may_change: bool,
-    /// The data plane has routes of its own.
+    /// Whether the data plane installs its own routes.
     pub has_own_routes: bool,
 }
 
 impl Needs<'_> {
-    /// Applies all settings and returns their conditions. `save` is called before a change that must be on record first.
+    /// Applies all settings and returns their conditions. `save` is called before a change that must be persisted
+    /// first.
     pub fn apply(&self, record: &mut Record, save: impl FnOnce(&Record)) -> Vec<HostCondition> {
         vec![self.forwarding(record, save), self.routes(), self.conntrack(record), self.hairpin(record)]
     }
@@ -62,7 +63,7 @@ impl Needs<'_> {
             defaults.any(|route| route.is_main && route.delivers && Family::of(route.destination.addr()) == family)
         };
         let unrouted: Vec<Family> = self.families.iter().copied().filter(|family| !has_default(*family)).collect();
-        // Not even looked at where a default route exists: there can be one per Service.
+        // Skip external addresses if every family has a default route: there can be one per Service.
         let external =
             (!unrouted.is_empty()).then_some(&self.usage.external_ips).into_iter().flat_map(BTreeMap::values);
         let external = external.flatten().filter(|ip| !self.facts.node_ips.contains(ip)).map(|ip| IpNet::from(*ip));
@@ -85,8 +86,9 @@ impl Needs<'_> {
         conditions::route(missing, error.as_ref())
     }
 
-    /// Conntrack does not translate a segment that it considers invalid. The host that receives it answers with a reset,
-    /// which ends the connection. A rule could drop it, but cannot tell it from other programs' invalid packets.
+    /// Conntrack does not translate a segment that it considers invalid. The host that receives it replies with a
+    /// reset, which ends the connection. A rule could drop the segment, but cannot distinguish it from other programs'
+    /// invalid packets.
     fn conntrack(&self, record: &mut Record) -> HostCondition {
         let is_strict = || sysctl::read(CONNTRACK_LIBERAL) == Some(0);
         let mut written = Ok(());
@@ -141,7 +143,7 @@ impl Needs<'_> {
     }
 }
 
-/// Makes `wanted` the only routes of Fairlead's.
+/// Adds and deletes routes so that Fairlead's routes are exactly `wanted`.
 fn set_routes(network: &Network, wanted: &BTreeMap<IpNet, routes::Via>) -> io::Result<()> {
     let installed = routes::installed(network);
     if installed.is_empty() && wanted.is_empty() {

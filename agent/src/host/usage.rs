@@ -1,4 +1,4 @@
-//! What the Services need from this host besides rules, kept up to date one Service at a time. Pure.
+//! Tracks what the Services require of this host besides rules, updated one Service at a time. Pure.
 
 use crate::plan::service::{Protocol, serves_dns};
 use crate::plan::{Family, NodeFacts};
@@ -7,13 +7,14 @@ use fairlead_proto::view::{NamespacedName, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Services that are sampled for the firewall check: ClusterIP Services, and those with external frontends.
+/// Limits on the Services sampled for the firewall check: the base limit, and the extra slots reserved for Services
+/// with a NodePort or an external address.
 const MAX_SAMPLES: (usize, usize) = (64, 512);
 
 /// An endpoint's protocol, address and port.
 pub type Target = (Protocol, SocketAddr);
 
-/// The needs of all Services. Each map holds only the Services that have such a need.
+/// The host requirements of all Services. Each map holds only the Services that it applies to.
 #[derive(Debug, Default)]
 pub struct Usage {
     /// ClusterIPs that are not served because they lie in a network of the host.
@@ -26,7 +27,7 @@ pub struct Usage {
     pub forwarded: BTreeSet<NamespacedName>,
     /// A bounded selection of Services, to check the firewall with.
     pub samples: BTreeMap<NamespacedName, Sample>,
-    /// Some Service did not fit into `samples`.
+    /// Whether a Service was left out of `samples` because of the limit.
     pub samples_are_partial: bool,
 }
 
@@ -35,9 +36,9 @@ pub struct Usage {
 pub struct LocalEndpoints {
     /// The endpoints.
     pub targets: BTreeSet<Target>,
-    /// The traffic policies let other nodes connect to them.
+    /// Whether the traffic policies let other nodes connect to the endpoints.
     pub used_by_other_nodes: bool,
-    /// The Service has a NodePort or an external address.
+    /// Whether the Service has a NodePort or an external address.
     pub is_exposed: bool,
 }
 
@@ -46,7 +47,7 @@ pub struct LocalEndpoints {
 pub struct Sample {
     /// Per family and protocol, one ready endpoint on another host.
     pub remote: Vec<Target>,
-    /// This node forwards external clients to them.
+    /// Whether this node forwards external clients to the `remote` endpoints.
     pub is_forwarded: bool,
     /// NodePorts.
     pub node_ports: Vec<(Protocol, u16)>,
@@ -83,7 +84,7 @@ impl Usage {
     }
 }
 
-/// Returns whether the entry changed.
+/// Sets or removes the entry for `name`, and returns whether it changed.
 fn put<T: PartialEq>(map: &mut BTreeMap<NamespacedName, T>, name: &NamespacedName, value: Option<T>) -> bool {
     if map.get(name) == value.as_ref() {
         return false;
@@ -147,7 +148,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn replacing_a_remote_endpoint_asks_nothing_of_the_host() {
+    fn replacing_remote_endpoint_needs_no_host_change() {
         let (mut usage, web) = (Usage::default(), NamespacedName::new("default", "web"));
         assert!(usage.note(&web, Some(&service(30080, &["10.0.0.11", "10.0.0.12"])), &facts()));
         assert!(usage.forwarded.contains(&web));
@@ -158,7 +159,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn samples_are_bounded_and_keep_room_for_node_ports() {
+    fn sample_limit_reserves_slots_for_node_ports() {
         let mut usage = Usage::default();
         for number in 0..100 {
             usage.note(

@@ -1,4 +1,4 @@
-//! Follows the host's network configuration and the servers' addresses in the background.
+//! Monitors the host's network configuration and the servers' addresses in the background.
 
 use crate::host::forwarding::Forwarding;
 use crate::host::network::{Network, parse_resolvers};
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 const RESOLVER_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
 /// Bytes read of each of these files.
 const MAX_RESOLVER_FILE: u64 = 64 * 1024;
-/// Interval for what the kernel sends no notification about: resolvers and some sysctls.
+/// Polling interval for state that has no kernel notifications: resolvers and some sysctls.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// After reading the routes, the thread pauses this many times as long as that took.
 const PAUSE_FACTOR: u32 = 10;
@@ -30,7 +30,7 @@ pub const BRIDGE_NETFILTER: &str = "bridge/bridge-nf-call-iptables";
 /// Reads the network of this thread's namespace.
 ///
 /// # Errors
-/// The system's.
+/// The netlink dump fails.
 pub fn read_network(socket: &mut RouteSocket) -> io::Result<Network> {
     Ok(Network { resolvers: read_resolvers(), ..socket.read()? })
 }
@@ -103,7 +103,7 @@ impl ServerNames {
         names
     }
 
-    /// Receives the addresses.
+    /// Returns a receiver for the resolved addresses.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Vec<IpAddr>> {
         self.sender.subscribe()
@@ -120,7 +120,7 @@ impl ServerNames {
         cancel.run_until_cancelled(repeat).await;
     }
 
-    /// A name that does not resolve keeps its last addresses.
+    /// Resolves all names again. A name that fails to resolve keeps its last addresses.
     async fn refresh(&mut self) {
         let lookups = self.resolved.iter_mut().map(|(name, addresses)| async move {
             if let Ok(Ok(found)) = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(name)).await {

@@ -1,11 +1,11 @@
-//! A data plane that touches nothing: rules are kept in memory, where users can look at them. Needs no root.
+//! The dry-run data plane. It keeps rules in memory, where users can inspect them, and needs no privileges.
 
 use crate::kernel::model::Tables;
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::iptables::{IptablesPlane, Observed, Op};
 use std::sync::{Mutex, PoisonError};
 
-/// Renders and remembers.
+/// A [`Kernel`] that applies iptables operations to in-memory tables and does not change the host.
 #[derive(Debug, Default)]
 pub struct DryRun {
     tables: Mutex<Tables>,

@@ -1,7 +1,8 @@
-//! IPVS in memory: executes ops one by one as the kernel does, and refuses what the kernel refuses. Pure.
+//! An in-memory model of IPVS that executes operations one at a time and rejects those that the kernel would reject.
+//! Pure.
 //!
-//! INVARIANT: after every op, rules look into sets that are there and jump to chains that are there, and every virtual
-//! server is one that a set knows.
+//! Invariant: after every operation, rules refer only to existing sets and chains, and every virtual server is listed
+//! in one of Fairlead's sets.
 
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
@@ -9,10 +10,10 @@ use crate::plan::ipvs::chain::{self, Table};
 use crate::plan::ipvs::{IpvsPlane, Objects, Op, Set};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Executes a batch, op by op, as the kernel gets it.
+/// Executes a batch in order, one operation at a time.
 ///
 /// # Errors
-/// The first op that the kernel would refuse; those before it are done.
+/// Fails at the first operation that the kernel would reject. Earlier operations stay applied.
 pub fn execute(objects: &mut Objects, ops: &[Op]) -> Result<(), KernelError> {
     let mut rank = 0;
     for op in ops {
@@ -37,19 +38,19 @@ fn check(objects: &Objects, op: &Op) -> Result<(), KernelError> {
         tables(family).is_some_and(|tables| tables.chains.contains_key(&(*table, name.to_owned())))
     };
     let why = match op {
-        Op::Create { family, set } if has_set(family, set) => "the set is there",
+        Op::Create { family, set } if has_set(family, set) => "set already exists",
         Op::Put { set, element, .. } | Op::Remove { set, element } if !has_set(&element.family(), set) => "no such set",
-        Op::Destroy { name } if is_looked_into(objects, name) => "a rule looks into the set",
+        Op::Destroy { name } if is_looked_into(objects, name) => "set is referenced by a rule",
         Op::Chain { family, lines, .. }
             if lines.iter().flat_map(|line| sets_of(line)).any(|(_, set)| !has_set(family, &set)) =>
         {
-            "no set to look into"
+            "referenced set does not exist"
         }
         Op::Jump { family, table, line, .. } if !has_chain(family, table, line.trim_start_matches("-j ")) => {
-            "no chain to jump to"
+            "jump target does not exist"
         }
         Op::DropChain { family, table, name } if !has_chain(family, table, name) || is_jumped_to(objects, op) => {
-            "no such chain, or a rule jumps to it"
+            "chain does not exist or is the target of a jump"
         }
         Op::Unjump { family, table, chain, line } => {
             let lines = tables(family).and_then(|tables| tables.jumps.get(&(*table, chain.clone())));
@@ -59,30 +60,30 @@ fn check(objects: &Objects, op: &Op) -> Result<(), KernelError> {
             "no such rule"
         }
         Op::Add { at, .. } if objects.servers.contains_key(at) || objects.foreign.contains(at) => {
-            "the virtual server is there"
+            "virtual server already exists"
         }
-        // Else it would be nobody's after a crash.
-        Op::Add { at, .. } if !objects.owns(at) => "no set knows the virtual server",
-        Op::Delete { at } if !objects.owns(at) => "no set knows the virtual server any more",
+        // The sets record ownership. After a crash, an unlisted virtual server would look like another program's.
+        Op::Add { at, .. } if !objects.owns(at) => "virtual server is not listed in any set",
+        Op::Delete { at } if !objects.owns(at) => "virtual server is no longer listed in any set",
         Op::Edit { at, .. } | Op::Delete { at } if !objects.servers.contains_key(at) => "no such virtual server",
         Op::Real { at, address, is_new, .. }
             if objects.servers.get(at).is_none_or(|server| server.reals.contains_key(address) == *is_new) =>
         {
-            "no virtual server, or its real server is there or isn't"
+            "no such virtual server, or the real server to add exists, or the one to update does not"
         }
         Op::Unreal { at, address }
             if objects.servers.get(at).is_none_or(|server| !server.reals.contains_key(address)) =>
         {
             "no such real server"
         }
-        Op::Route { .. } if !objects.device => "no device",
+        Op::Route { .. } if !objects.device => "no such device",
         Op::Unroute { net, .. } if !objects.routes.contains_key(net) => "no such route",
         _ => return Ok(()),
     };
     Err(refused(op, why))
 }
 
-/// Sets that a rule's text names.
+/// Returns the sets that a rule refers to.
 fn sets_of(line: &str) -> Vec<(Family, Set)> {
     line.split(' ').filter_map(Set::named).collect()
 }
@@ -100,14 +101,14 @@ fn is_jumped_to(objects: &Objects, op: &Op) -> bool {
     jumps.filter(|((of, _), _)| of == table).any(|(_, lines)| lines.contains(&chain::jump(name)))
 }
 
-/// A model as a kernel.
+/// A [`Kernel`] backed by the in-memory IPVS model.
 #[derive(Debug, Default)]
 pub struct IpvsModel {
     objects: Mutex<Objects>,
 }
 
 impl IpvsModel {
-    /// Changes what it holds behind everybody's back.
+    /// Modifies the state directly, to simulate a change by another program.
     pub fn tamper(&self, change: impl FnOnce(&mut Objects)) {
         change(&mut self.lock());
     }

@@ -1,6 +1,8 @@
-//! The one trait between plans and kernels, and its implementations: Linux, dry-run, and the model that tests trust.
+//! The [`Kernel`] trait, which executes planned operations, and its implementations: Linux, dry-run, and in-memory
+//! models for tests.
 //!
-//! INVARIANT: a transaction that a kernel refuses changes nothing; what a refused batch left is found by reading it.
+//! Invariant: a rejected transaction changes nothing. A batch can span several transactions, so after a failed batch
+//! the kernel must be read again.
 
 pub mod dry_run;
 pub mod ipvs_model;
@@ -11,114 +13,121 @@ use crate::plan::Plane;
 use crate::reconcile::AUDIT_EVERY;
 use std::time::Duration;
 
-/// Asked every second, and told `true` when somebody else changed what is ours; the answer `false`: nobody listens any more.
+/// Callback for [`Kernel::watch`], called about once a second and after changes.
+///
+/// The argument is `true` if another process changed Fairlead's rules. Returning `false` stops the watch.
 pub type Notice = Box<dyn FnMut(bool) -> bool + Send>;
 
-/// A packet filter that can be read and changed. Calls block; they may run on different threads at once.
+/// A packet filter that can be read and changed. Calls block, and may run concurrently on different threads.
 pub trait Kernel<P: Plane>: Send + Sync {
-    /// Name of the mode, as users see it.
+    /// Returns the name of the mode, as shown to users.
     fn mode(&self) -> &'static str;
 
-    /// What it holds of ours, and where that is joined to what isn't.
+    /// Reads Fairlead's kernel state, including the jumps to it from chains that Fairlead does not own.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be read.
+    /// Returns [`KernelError`] if the state cannot be read.
     fn observe(&self) -> Result<P::Observed, KernelError>;
 
-    /// The same, for a look that comes again soon: what is dear to read may be as it was read a while ago.
+    /// Like [`Self::observe`], for periodic drift checks: state that is expensive to read may come from a recent cache.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be read.
+    /// Returns [`KernelError`] if the state cannot be read.
     fn audit(&self) -> Result<P::Observed, KernelError> {
         self.observe()
     }
 
-    /// Executes a batch. Flows are forgotten behind it, soon but not before it returns, and a failure of that is logged: the
-    /// rules are what counts, and looking through many flows takes long.
+    /// Executes a batch of operations.
+    ///
+    /// Stale conntrack entries are deleted in the background, because scanning a large table is slow. A failure to
+    /// delete them is only logged.
     ///
     /// # Errors
-    /// [`KernelError`]; what it then holds must be observed.
+    /// Returns [`KernelError`] if an operation fails. The batch may be partly applied, so call [`Self::observe`] next.
     fn execute(&self, ops: &[P::Op]) -> Result<(), KernelError>;
 
-    /// Has `notice` called on a thread of its own, which ends when the answer is `false`.
-    /// `Ok(false)`: this kernel doesn't tell.
+    /// Starts a thread that reports changes by other processes to `callback`, until the callback returns `false`.
+    ///
+    /// Returns `Ok(false)` if this implementation has no change notifications.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be listened to.
+    /// Returns [`KernelError`] if subscribing to notifications fails.
     fn watch(&self, notice: Notice) -> Result<bool, KernelError> {
         drop(notice);
         Ok(false)
     }
 
-    /// The host's settings that aren't what this mode needs, each in a sentence.
+    /// Returns one message for each host setting that differs from what this mode requires.
     ///
     /// # Errors
-    /// [`KernelError`] if they can't be read.
+    /// Returns [`KernelError`] if the settings cannot be read.
     fn settings(&self) -> Result<Vec<String>, KernelError> {
         Ok(Vec::new())
     }
 
-    /// Time between two readings of it, where they don't take long.
+    /// Returns the interval between drift checks. The caller lengthens it if checks are slow.
     fn audit_every(&self) -> Duration {
         AUDIT_EVERY
     }
 }
 
-/// Why a kernel couldn't be read or changed.
+/// An error from reading or changing the kernel's state.
 #[derive(Debug, thiserror::Error)]
 pub enum KernelError {
-    /// A program is missing.
+    /// A required program is not installed.
     #[error("{program} is not installed: install the package {package} (Debian: apt-get install {package})")]
     Missing {
-        /// Its name.
+        /// Name of the program.
         program: String,
-        /// The package that has it.
+        /// The Debian package that provides the program.
         package: &'static str,
     },
-    /// The kernel refused a netlink request.
-    #[error("netlink, {what}: {source}")]
+    /// A netlink request failed.
+    #[error("netlink error ({what}): {source}")]
     Netlink {
-        /// What was asked.
+        /// The operation or object that the request was for.
         what: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A program couldn't be run.
-    #[error("can't run {program}: {source}")]
+    /// A program could not be run.
+    #[error("failed to run {program}: {source}")]
     Run {
-        /// Its name.
+        /// Name of the program.
         program: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// A program failed.
+    /// A program exited with an error.
     #[error("{program}: {message}")]
     Failed {
-        /// Its name.
+        /// Name of the program.
         program: String,
-        /// What it said, and the line of input that it means.
+        /// The program's error output, and the input line that it refers to.
         message: String,
     },
-    /// A table with rules of ours also has some that its program can't read.
+    /// A table that contains Fairlead's rules also has native nftables rules, so iptables cannot list it.
     #[error(
-        "table {table} has rules that only nft can read, so iptables shows none of it: give those a table of their own, or run the agent with --mode nftables"
+        "iptables cannot list table {table} because it has rules that only nft can read: move those rules to \
+             a separate table, or run the agent with --mode nftables"
     )]
     Unreadable {
-        /// Its name.
+        /// Name of the table.
         table: String,
     },
-    /// The network namespace can't be entered.
-    #[error("can't enter the network namespace {path}: {source}")]
+    /// The network namespace cannot be entered.
+    #[error("failed to enter the network namespace {path}: {source}")]
     Namespace {
-        /// Its file.
+        /// Path of the namespace file.
         path: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// This host can't do it at all.
+    /// The host lacks the named kernel feature or permission.
     #[error("this host lacks {0}")]
     Lacks(&'static str),
-    /// The model refused an op.
+    /// An operation was rejected, by an in-memory model or because it conflicts with an object that Fairlead does not
+    /// own.
     #[error("{0}")]
     Refused(String),
 }

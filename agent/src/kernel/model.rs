@@ -1,6 +1,6 @@
-//! A packet filter in memory: executes ops as the kernel does, and refuses what the kernel refuses.
+//! An in-memory model of iptables that executes operations as the kernel does and rejects those that it would reject.
 //!
-//! INVARIANT: after every batch, every jump leads to a chain that is there; a batch that would break that changes nothing.
+//! Invariant: after every batch, every jump targets an existing chain. A batch that would violate this changes nothing.
 
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::flows::Flows;
@@ -9,20 +9,20 @@ use crate::plan::iptables::{IptablesPlane, Observed, Op, Space};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Tables in memory.
+/// In-memory iptables tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tables {
-    /// Chains, built-in ones included.
+    /// All chains, including built-in ones.
     pub observed: Observed,
-    /// Flows that were forgotten, oldest first.
+    /// The flows whose conntrack entries were to be deleted, oldest first.
     pub forgotten: Vec<Flows>,
 }
 
 impl Tables {
-    /// Executes a batch, or nothing of it.
+    /// Executes a batch atomically.
     ///
     /// # Errors
-    /// What the kernel would refuse.
+    /// Returns [`KernelError::Refused`] if the kernel would reject the batch.
     pub fn execute(&mut self, ops: &[Op]) -> Result<(), KernelError> {
         let mut next = self.clone();
         let dropped = |op: &&Op| matches!(op, Op::Drop { .. });
@@ -80,7 +80,7 @@ impl Tables {
             for (chain, lines) in chains {
                 for target in lines.iter().filter_map(Line::jumps_to).filter(|target| target.contains('-')) {
                     if !chains.contains_key(target) {
-                        return Err(refused(format!("{chain} in {space} jumps to {target}, which isn't there")));
+                        return Err(refused(format!("{chain} in {space} jumps to {target}, which does not exist")));
                     }
                 }
             }
@@ -93,20 +93,20 @@ fn refused(why: String) -> KernelError {
     KernelError::Refused(why)
 }
 
-/// The model as a kernel.
+/// A [`Kernel`] backed by in-memory [`Tables`].
 #[derive(Debug, Default)]
 pub struct Model {
     tables: Mutex<Tables>,
 }
 
 impl Model {
-    /// A copy of its tables.
+    /// Returns a copy of the tables.
     #[must_use]
     pub fn tables(&self) -> Tables {
         self.lock().clone()
     }
 
-    /// Changes the tables behind everybody's back.
+    /// Modifies the tables directly, to simulate a change by another program.
     pub fn tamper(&self, change: impl FnOnce(&mut Tables)) {
         change(&mut self.lock());
     }

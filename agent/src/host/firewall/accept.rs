@@ -68,12 +68,12 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_a_firewall_gets_nothing() {
+    fn leaves_host_without_firewall_unchanged() {
         assert_eq!(plan("-P INPUT ACCEPT\n-P FORWARD ACCEPT\n-A FORWARD -j KUBE-FORWARD\n", &BUILT_IN, "KUBE"), "");
     }
 
     #[test]
-    fn a_drop_policy_gets_the_jump_once() {
+    fn adds_jump_once_for_drop_policy() {
         assert_eq!(
             changes("-P INPUT ACCEPT\n-P FORWARD DROP\n", &BUILT_IN),
             ["-A FAIRLEAD-ACCEPT -m connmark --mark 0x1000/0x1000 -j ACCEPT", "-I FORWARD -j FAIRLEAD-ACCEPT"]
@@ -83,13 +83,13 @@ mod tests {
     }
 
     #[test]
-    fn the_jump_moves_back_in_front_of_a_foreign_rule() {
+    fn moves_jump_ahead_of_foreign_rule() {
         let listed = format!("-A FORWARD -j DOCKER-USER\n-A FORWARD -j FAIRLEAD-ACCEPT\n{CHAIN}");
         assert_eq!(changes(&listed, &BUILT_IN), ["-D FORWARD -j FAIRLEAD-ACCEPT", "-I FORWARD -j FAIRLEAD-ACCEPT"]);
     }
 
     #[test]
-    fn removal_touches_no_foreign_rule() {
+    fn removal_preserves_foreign_rules() {
         let listed = format!("-P FORWARD DROP\n-A INPUT -j FAIRLEAD-ACCEPT\n-A INPUT -j ufw-before-input\n{CHAIN}");
         assert_eq!(changes(&listed, &[]), ["-D INPUT -j FAIRLEAD-ACCEPT", "-X FAIRLEAD-ACCEPT"]);
     }

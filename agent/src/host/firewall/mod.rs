@@ -1,5 +1,8 @@
-//! The task that keeps the accept chain in the host's firewall and reports the foreign rules that still block Service
-//! traffic. It reads the firewall when the kernel announces a foreign change, and polls only where it would not.
+//! The task that maintains the accept chain in the host's firewall and reports the foreign rules that still block
+//! Service traffic.
+//!
+//! It reads the firewall when the kernel notifies it of a foreign change, and polls only iptables-legacy, which has no
+//! notifications.
 
 pub mod accept;
 pub mod probes;
@@ -27,18 +30,19 @@ const LEGACY_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_FACTOR: u32 = 10;
 /// Interval for syncing the accept chain although no change was announced.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Shortest time between two rounds of either activity.
+/// Minimum time between two syncs of the accept chain, or between two checks.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// A check is followed by a pause this many times as long as it took, up to [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 20;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Checks may take this long in total before they are paused, so that an occasional change is seen at once.
+/// Burst allowance: checks may take this long in total before they are throttled, so that an occasional change is seen
+/// immediately.
 const CHECK_SAVINGS: Duration = Duration::from_secs(3);
 
-/// The Services' needs, and the node's context once the first rules are installed.
+/// The Services' requirements, and the node's context once the first rules are installed.
 type Input = watch::Receiver<(Usage, Option<Context>)>;
 
-/// The task.
+/// The task that maintains the accept chain and checks the host's firewall.
 pub struct Firewall {
     options: Options,
     reporter: Reporter,
@@ -53,7 +57,7 @@ impl Firewall {
         firewall
     }
 
-    /// Runs until cancelled. The accept chain stays.
+    /// Runs until cancelled. Leaves the accept chain in place.
     pub async fn run(self, mut input: Input, cancel: CancellationToken) {
         let work = async {
             // The kernel takes longer to install the first rules while anything listens for changes.
@@ -76,7 +80,7 @@ impl Firewall {
             let took = begun.elapsed();
             sleep(MIN_PAUSE.max(took)).await;
             let interval = if must_poll { LEGACY_INTERVAL.max(took * POLL_FACTOR) } else { RESYNC_INTERVAL };
-            // A legacy table can appear at any time. Looking for one only reads a file.
+            // A legacy table can appear at any time. Checking for one only reads a file.
             let legacy_appears = async {
                 loop {
                     sleep(LEGACY_INTERVAL).await;
@@ -93,7 +97,7 @@ impl Firewall {
         }
     }
 
-    /// Returns whether the host has legacy tables. A repeated error is logged once.
+    /// Syncs the accept chain and returns whether the host has legacy tables. A repeated error is logged once.
     async fn sync_accept_chains(&self, last_error: &mut Option<String>) -> bool {
         let wanted: &[&str] = match &self.options {
             Options { manage_firewall: false, .. } => &[],

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// What the probes need to know about the node.
+/// The node's state that probes are built from.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     /// The host's network.
@@ -23,7 +23,7 @@ pub struct Context {
     pub peers: BTreeSet<IpAddr>,
     /// Published ports that the container engines list.
     pub published: PublishedPorts,
-    /// The data plane is IPVS, which translates after the input hook.
+    /// Whether the data plane is IPVS, which translates after the input hook.
     pub is_ipvs: bool,
 }
 
@@ -31,11 +31,11 @@ pub struct Context {
 #[derive(Clone, Debug)]
 pub struct Probe {
     service: NamespacedName,
-    /// The kind of traffic, in words.
+    /// Describes the kind of traffic in messages.
     what: &'static str,
     hook: Hook,
     packet: Packet,
-    /// Fairlead's IPVS chains accept it in iptables, so only native nftables rules can stop it.
+    /// Set if Fairlead's IPVS chains accept the packet in iptables, so that only native nftables rules can stop it.
     native_only: bool,
 }
 
@@ -46,7 +46,8 @@ pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> 
     targets.filter(|(protocol, at)| context.published.container(*protocol, *at, &context.node_ips).is_none()).collect()
 }
 
-/// The endpoints that a foreign NAT rule translates again, such as published ports of an engine that the agent cannot ask.
+/// Returns the endpoints that a foreign NAT rule translates again, such as ports published by a container engine that
+/// the agent cannot query.
 #[must_use]
 pub fn discover_published(endpoints: &BTreeSet<Target>, context: &Context, rules: &Ruleset) -> Vec<PublishedPort> {
     let discover = |target: &Target| {
@@ -136,7 +137,7 @@ impl Context {
         }
     }
 
-    /// The same, arriving at the node's primary address.
+    /// Like [`Self::packet`], but arriving on the interface of the node's primary address.
     fn inbound(&self, target: Target) -> Packet {
         let mut addresses = self.node_ips.iter().filter(|ip| Family::of(**ip) == Family::of(target.1.ip()));
         let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
@@ -166,7 +167,7 @@ impl Context {
     }
 }
 
-/// Evaluates the probes. `is_partial` says that some Services have none.
+/// Evaluates the probes and returns the firewall condition. `is_partial` is set if some Services have no probes.
 #[must_use]
 pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: bool) -> HostCondition {
     let blocker = |probe: &Probe| if probe.native_only { native } else { all }.blocker(probe.hook, &probe.packet);
@@ -222,7 +223,7 @@ mod tests {
     const CLOSED: &str = ":INPUT DROP [0:0]\n:FORWARD DROP [0:0]\n";
 
     #[test]
-    fn a_drop_policy_blocks_a_node_port_unless_the_accept_chain_is_there() {
+    fn drop_policy_blocks_node_port_without_accept_chain() {
         let blocked = evaluate("10.0.0.12", CLOSED);
         assert_eq!(
             (blocked.state(), &blocked.services[..]),
@@ -233,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoints_port_must_be_open_to_other_nodes() {
+    fn endpoint_port_must_be_open_to_other_nodes() {
         let blocked = evaluate("10.0.0.11", &format!("{CLOSED}{ACCEPT}"));
         assert!(blocked.message.contains("other nodes") && blocked.fix.contains("8080"), "{blocked:?}");
         let open = format!("{CLOSED}{ACCEPT}-A INPUT -s 10.0.0.0/24 -p tcp -m tcp --dport 8080 -j ACCEPT\n");

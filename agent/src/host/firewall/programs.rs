@@ -17,13 +17,14 @@ pub struct Table {
 
 /// The host's rules.
 pub struct Rules {
-    /// All of them.
+    /// All rules.
     pub all: Ruleset,
-    /// Only those that iptables does not manage.
+    /// Only the nftables rules that iptables does not manage.
     pub native: Ruleset,
 }
 
-/// Returns the existing tables of one name. Asking iptables-legacy for a table would create it.
+/// Returns the existing tables called `name`, without running iptables-legacy, which creates any table that it is asked
+/// to list.
 ///
 /// # Errors
 /// The nftables tables cannot be listed.
@@ -65,7 +66,7 @@ impl Table {
     /// Keeps the accept chain's jump in the `wanted` built-in chains of this filter table, and in no other.
     ///
     /// # Errors
-    /// The change was refused. A table that iptables cannot list is not its own, and is left alone.
+    /// `iptables-restore` fails. A table that iptables cannot list is not managed by iptables, and is left unchanged.
     pub fn sync_accept_chain(self, wanted: &[&str], chain_prefix: &str) -> Result<(), KernelError> {
         let list = |chain| run(None, &self.program(), (&["-w", "5", "-S", chain], ""));
         let Ok(mut listed) = BUILT_IN.into_iter().map(list).collect::<Result<String, _>>() else { return Ok(()) };

@@ -9,7 +9,7 @@ use super::model::{Base, Family, Origin, Stage, TRANSLATED_MARK, Table};
 use super::walk::Outcome;
 use super::{Blocker, Packet};
 
-/// The most characters of a foreign name in a description.
+/// Maximum number of characters of a foreign name in a description.
 const MAX_SHOWN: usize = 64;
 /// Keywords of nft that a program that uses netlink or JSON might choose as the name of a table or chain.
 const NFT_KEYWORDS: &str = "accept bridge chain counter ct drop fwd inet ip ip6 limit log map mark masquerade meta \

@@ -25,11 +25,11 @@ use self::fix::Blocked;
 use self::model::{Base, Family, Origin, Stage, Table};
 use self::walk::{Outcome, Walk};
 
-/// The largest dump that is parsed, in bytes.
+/// Maximum size of a dump that is parsed, in bytes.
 const MAX_DUMP: usize = 32 << 20;
-/// The most rules and matches that one query evaluates. Beyond that, the answer is not certain.
+/// Maximum number of rules and matches that one query evaluates. Beyond that, the result is uncertain.
 const MAX_STEPS: usize = 1_000_000;
-/// The most base chains that one [`Blocker`] names.
+/// Maximum number of base chains that one [`Blocker`] names.
 const MAX_CULPRITS: usize = 3;
 
 /// The netfilter hook at which a packet is filtered.

@@ -103,7 +103,7 @@ fn ufw_blocks_closed_ports_and_is_fixed_with_ufw() {
 }
 
 #[test]
-fn a_ufw_deny_rule_needs_an_earlier_allow_rule() {
+fn ufw_deny_rule_is_fixed_with_prepend() {
     let ufw = iptables(&UFW.replace("COMMIT", "-A ufw-user-input -p tcp -m tcp --dport 8080 -j DROP\nCOMMIT"));
     let allow = "allow to 10.0.0.11 port 8080 proto tcp";
     assert_eq!(fix(&ufw, Hook::Input, &web()), format!("ufw prepend {allow} && ufw {allow}"));
@@ -282,7 +282,7 @@ fn nftables_statements_that_are_not_understood_may_accept() {
 }
 
 #[test]
-fn foreign_names_stay_text() {
+fn escapes_foreign_names() {
     for name in ["a'; flush ruleset\n$(x) \u{202e}".to_owned(), "tcp".to_owned(), "é".repeat(127)] {
         let ruleset = nftables(&input_chain(&json!({"family": "inet", "name": name}), &json!([])));
         let blocker = ruleset.blocker(Hook::Input, &web()).unwrap();
@@ -347,7 +347,7 @@ fn an_uncertain_translation_is_none() {
 }
 
 #[test]
-fn input_beyond_the_limits_raises_no_alarm() {
+fn input_beyond_limits_reports_no_blocker() {
     let dump = filter("DROP", "");
     assert!(!blocks(&iptables(&dump.replace("COMMIT", "")), &web()));
     let padding = " ".repeat(MAX_DUMP);
@@ -400,7 +400,7 @@ proptest! {
     })]
 
     #[test]
-    fn damaged_iptables_dumps_are_survived(
+    fn tolerates_damaged_iptables_dumps(
         dump in select(vec![UFW, DOCKER, NETAVARK]),
         edits in prop::collection::vec(any::<(Index, Index)>(), 1..40),
         noise in prop::collection::vec((any::<Index>(), "[-!\"\\\\:*\\[\\]/,#0-9é\n ]{0,6}"), 0..6),
@@ -416,7 +416,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_nftables_listings_are_survived(
+    fn tolerates_damaged_nftables_listings(
         listing in select(vec![FIREWALLD, NATIVE, DNAT]),
         edits in prop::collection::vec((any::<(Index, Index)>(), prop::option::weighted(0.2, any::<i64>())), 1..40),
     ) {
@@ -434,7 +434,7 @@ proptest! {
     }
 
     #[test]
-    fn a_blocker_holds_whatever_the_unknowns_are(rules in prop::collection::vec(random_rule(), 0..10)) {
+    fn blocker_holds_for_all_unknown_values(rules in prop::collection::vec(random_rule(), 0..10)) {
         let dump = filter("DROP", &rules.concat());
         if blocks(&iptables(&dump), &Packet { source: None, in_interface: None, ..web() }) {
             for (limit, interface) in [("", "eth0"), ("", "lo"), ("-p udp", "wg0"), ("-p udp", "eth0")] {

@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use super::facts::{Facts, Truth};
 use super::model::{Action, Step, Table};
 
-/// The deepest nesting of jumps that is followed. nftables itself allows 16.
+/// Maximum nesting depth of jumps that is followed. nftables itself allows 16.
 const MAX_DEPTH: usize = 32;
-/// The most chain names that [`Outcome::visited`] keeps.
+/// Maximum number of chain names in [`Outcome::visited`].
 const MAX_VISITED: usize = 256;
 /// The one chain of Fairlead that takes part in the verdict.
 const ACCEPT_CHAIN: &str = "FAIRLEAD-ACCEPT";
@@ -34,7 +34,7 @@ pub struct Outcome<'a> {
     pub may_accept: bool,
     pub may_drop: bool,
     pub may_untrack: bool,
-    /// The destinations that the packet may be given. `None` stands for an unknown one.
+    /// The destinations that the packet may be rewritten to. `None` means an unknown destination.
     pub rewrites: BTreeSet<Option<SocketAddr>>,
     /// The rule that stops whatever earlier rules left undecided. `None` if the policy does.
     pub last_drop: Option<DropRule<'a>>,
@@ -58,7 +58,7 @@ pub struct Walk<'a, 'b> {
     pub outcome: Outcome<'a>,
 }
 
-/// Where a walk is.
+/// The rule that a [`Walk`] is evaluating.
 #[derive(Clone, Copy)]
 struct Position<'a> {
     chain: &'a str,

@@ -1,8 +1,8 @@
 //! Reads a netlink dump, and repeats it if a concurrent change interrupted it.
 //!
-//! The kernel sends a dump in pieces and finds its position again for each one. A change in between can make it skip
-//! entries, and it then sets `NLM_F_DUMP_INTR`. Under constant change no attempt may get through. The attempts are then
-//! merged, since an entry that exists throughout is unlikely to be skipped by all of them.
+//! The kernel sends a dump in several datagrams and finds its position again for each one. A change in between can make
+//! it skip entries, and it then sets `NLM_F_DUMP_INTR`. Under constant change every attempt may be interrupted. The
+//! attempts are then merged, since an entry that exists throughout is unlikely to be skipped by all of them.
 
 use crate::kernel::linux::wire::{DONE, ERROR, failure};
 use netlink_sys::Socket;
@@ -13,7 +13,7 @@ use std::io;
 const ATTEMPTS: usize = 4;
 const NLM_F_DUMP_INTR: u16 = 0x10;
 const HEADER: usize = 16;
-/// More than the kernel puts into one piece of a dump.
+/// Receive buffer size, larger than any datagram of a dump.
 const PIECE_BYTES: usize = 64 * 1024;
 
 /// Calls `attempt`, which returns entries and whether it was interrupted, until one is complete. Merged entries are
@@ -32,7 +32,8 @@ pub(super) fn retry<T: Clone + Ord>(mut attempt: impl FnMut() -> io::Result<(Vec
     Ok(all)
 }
 
-/// Passes the type and body of each message of a response to `take`. Returns whether the response was interrupted.
+/// Passes the type and body of each message of a response to `on_message`. Returns whether the response was
+/// interrupted.
 pub(super) fn receive(socket: &Socket, mut take: impl FnMut(u16, &[u8])) -> io::Result<bool> {
     let mut interrupted = false;
     let mut piece = Vec::with_capacity(PIECE_BYTES);
@@ -49,7 +50,7 @@ pub(super) fn receive(socket: &Socket, mut take: impl FnMut(u16, &[u8])) -> io::
     }
 }
 
-/// Type, flags and body of each message.
+/// Returns the type, flags and body of each message in a datagram.
 fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u16, &[u8])> {
     let half = |header: &[u8; HEADER], at: usize| u16::from_ne_bytes([header[at], header[at + 1]]);
     super::wire::frames(bytes).map(move |(header, body)| (half(header, 4), half(header, 6), body))
@@ -65,12 +66,12 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_dump_is_repeated() {
+    fn retries_interrupted_dump() {
         assert_eq!(run(&[(&[1, 9], true), (&[1, 2, 3], false)]), [1, 2, 3]);
     }
 
     #[test]
-    fn attempts_are_merged_if_all_are_interrupted() {
+    fn merges_attempts_if_all_are_interrupted() {
         assert_eq!(run(&[(&[1, 2], true), (&[1, 3], true), (&[2, 3], true), (&[3, 4], true)]), [1, 2, 3, 4]);
     }
 }

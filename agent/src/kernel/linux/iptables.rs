@@ -1,5 +1,6 @@
-//! iptables and ip6tables, by `iptables-save` and `iptables-restore --noflush`: whichever of nft and legacy the host
-//! uses, unless told.
+//! The iptables backend, which runs `iptables-save` and `iptables-restore --noflush` and their IPv6 counterparts.
+//!
+//! It uses the host's default variant, nft or legacy, unless a [`Flavor`] is given.
 
 use crate::kernel::linux::conntrack::Forgetter;
 use crate::kernel::linux::program;
@@ -13,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Time between two readings, if they don't take long: what others change is found within two seconds. At 1,000 services that
-/// costs some six percent of a core.
+/// Interval between drift checks while they are fast, so that changes by other programs are found within two seconds.
+/// With 1,000 Services this costs about 6% of a core.
 const READ_EVERY: Duration = Duration::from_millis(1_500);
 
-/// Which iptables.
+/// The variant of iptables to run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flavor {
-    /// What the host calls `iptables`.
+    /// The variant that the host's `iptables` command runs.
     #[default]
     Host,
     /// `iptables-nft`.
@@ -29,19 +30,19 @@ pub enum Flavor {
     Legacy,
 }
 
-/// The packet filter of the host or of a network namespace.
+/// The iptables [`Kernel`] of the host or of a network namespace.
 #[derive(Debug)]
 pub struct Iptables {
     names: Names,
     namespace: Option<PathBuf>,
     flavor: Flavor,
-    /// IPv6 tables can't be read here (no ip6tables, or no IPv6): said once.
+    /// Set once a failure to read the IPv6 tables (no ip6tables, or no IPv6) has been logged.
     without_v6: AtomicBool,
     forgetter: Forgetter,
 }
 
 impl Iptables {
-    /// Of the host.
+    /// Creates a backend for the process's network namespace that uses the host's default iptables.
     #[must_use]
     pub fn new(names: Names) -> Self {
         Self {
@@ -53,8 +54,10 @@ impl Iptables {
         }
     }
 
-    /// The kernel has two that know nothing of each other, and a host calls one of them `iptables`: the other one, if our chains
-    /// are there, since before the host changed.
+    /// Returns a backend for the non-default iptables variant, if that variant contains Fairlead's chains.
+    ///
+    /// The nft and legacy variants have independent tables, so rules are left behind when the host switches its
+    /// default.
     #[must_use]
     pub fn other(names: &Names, namespace: Option<PathBuf>) -> Option<Self> {
         let said = program::run(None, "iptables", (&["--version"], "")).ok()?;
@@ -71,14 +74,14 @@ impl Iptables {
         is_there.then_some(kernel)
     }
 
-    /// Of a network namespace, by its file.
+    /// Selects the network namespace by the path of its file; `None` selects the process's own.
     #[must_use]
     pub fn in_namespace(mut self, path: Option<PathBuf>) -> Self {
         self.namespace = path;
         self
     }
 
-    /// By a given iptables.
+    /// Selects the iptables variant.
     #[must_use]
     pub fn flavor(mut self, flavor: Flavor) -> Self {
         self.flavor = flavor;
@@ -110,12 +113,14 @@ impl Iptables {
     }
 }
 
-/// Somebody uses iptables-legacy: to ask for a table of it makes that table, and every packet passes it from then on.
+/// Returns whether iptables-legacy is in use, without running it: listing a legacy table creates that table, and every
+/// packet traverses it from then on.
 fn has_legacy(namespace: Option<&Path>) -> bool {
     let names = program::in_namespace(namespace, || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     match names {
         Ok(Ok(names)) => !names.trim().is_empty(),
-        // Only root reads them. A kernel without modules has the tables anyway.
+        // Only root can read the table names, so check for the module. A kernel without module support has the tables
+        // anyway.
         _ => {
             std::fs::read_to_string("/proc/modules").is_ok_and(|text| text.contains("iptable_nat"))
                 || !Path::new("/proc/modules").exists()
@@ -138,10 +143,10 @@ impl Kernel<IptablesPlane> for Iptables {
             match self.observe_space(&mut observed, space) {
                 Ok(()) => {}
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
-                // A host without IPv6 has no IPv6 rules; one that needs them will fail where they are written.
+                // A host without IPv6 has no IPv6 rules. If it needs them, writing them fails later.
                 Err(error) if space.family == Family::V6 => {
                     if !self.without_v6.swap(true, Ordering::Relaxed) {
-                        tracing::info!(%error, "IPv6 tables can't be read: IPv6 services can't be programmed on this node");
+                        tracing::info!(%error, "failed to read the IPv6 tables; IPv6 Services cannot be programmed on this node");
                     }
                 }
                 Err(error) => return Err(error),
@@ -161,7 +166,8 @@ impl Kernel<IptablesPlane> for Iptables {
                 done = done.and(ran.map(|_| ()));
             }
         }
-        // Also after a refusal: a table that took its part won't show these flows as stale again; one that refused will.
+        // Delete stale flows even after a failure: if a table was updated, the next diff will not report its flows
+        // again. For a table that was not, it will.
         let flows: Vec<_> =
             ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None }).collect();
         self.forgetter.forget(self.namespace.as_deref(), flows);
@@ -169,7 +175,7 @@ impl Kernel<IptablesPlane> for Iptables {
     }
 }
 
-/// Endpoints that get new flows by an op: a chain that leads to them is written, or an entry that leads to a chain.
+/// Returns the endpoints that may receive new flows once `op` is applied: the DNAT targets in the chain that it writes.
 fn served(op: &Op) -> impl Iterator<Item = SocketAddr> {
     let rules = if let Op::Set { rules, .. } = op { rules.as_slice() } else { &[] };
     rules.iter().filter_map(|rule| if let Target::Dnat(endpoint) = rule.target { Some(endpoint) } else { None })

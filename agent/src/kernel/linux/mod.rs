@@ -1,4 +1,5 @@
-//! The kernel of the host, or of a network namespace: the programs that read and change it.
+//! Linux backends that read and change the kernel state of the host or of a network namespace, over netlink and through
+//! the iptables and nft programs.
 
 mod conntrack;
 mod dump;

@@ -65,7 +65,7 @@ const NOT_DELIVERING: std::ops::RangeInclusive<u8> = 6..=9;
 
 /// RTNLGRP_LINK, then IFADDR, ROUTE and NETCONF of IPv4 and of IPv6.
 const GROUPS: [u32; 7] = [1, 5, 7, 24, 9, 11, 25];
-/// Notifications read in one call.
+/// Maximum number of notifications read in one call.
 const MAX_NOTIFICATIONS: usize = 1_000;
 
 /// An rtnetlink socket. It stays in the network namespace of the thread that opened it.
@@ -75,7 +75,7 @@ impl RouteSocket {
     /// Opens a socket. Reading needs no privileges.
     ///
     /// # Errors
-    /// The system's.
+    /// The socket cannot be opened or configured.
     pub fn open() -> io::Result<Self> {
         let wire = Wire::open(NETLINK_ROUTE)?;
         wire.filter_dumps()?;
@@ -85,7 +85,7 @@ impl RouteSocket {
     /// Reads interfaces, addresses and routes.
     ///
     /// # Errors
-    /// The system's.
+    /// A netlink dump fails.
     pub fn read(&mut self) -> io::Result<Network> {
         let links = self.0.dump((RTM_GETLINK, &[0; LINK_HEADER]))?;
         let mut interfaces: BTreeMap<u32, Interface> = links.iter().filter_map(|(_, body)| interface(body)).collect();
@@ -98,10 +98,10 @@ impl RouteSocket {
         Ok(Network { interfaces, addresses, routes: routes.collect(), resolvers: Vec::new() })
     }
 
-    /// The addresses in another network namespace, identified as in [`BridgePort::peer_namespace`].
+    /// Returns the addresses in another network namespace, identified as in [`BridgePort::peer_namespace`].
     ///
     /// # Errors
-    /// The system's.
+    /// The namespace does not exist, or the netlink dump fails.
     pub fn peer_addresses(&mut self, namespace: u32) -> io::Result<Vec<IpAddr>> {
         let mut request = vec![0; ADDRESS_HEADER];
         attribute(&mut request, IFA_TARGET_NETNSID, &namespace.to_ne_bytes());
@@ -112,10 +112,10 @@ impl RouteSocket {
         Ok(self.0.dump((RTM_GETADDR, request))?.iter().filter_map(|(_, body)| interface_address(body)).collect())
     }
 
-    /// Adds a route of Fairlead's to the main table. An identical route is not an error.
+    /// Adds a Fairlead route to the main table. An identical existing route is not an error.
     ///
     /// # Errors
-    /// The kernel's.
+    /// The kernel rejects the request.
     pub fn add_route(&mut self, destination: IpNet, interface: u32, source: IpAddr) -> io::Result<()> {
         let mut body = our_route(destination, RT_SCOPE_LINK);
         attribute(&mut body, RTA_OIF, &interface.to_ne_bytes());
@@ -123,10 +123,10 @@ impl RouteSocket {
         self.change(&Request { kind: RTM_NEWROUTE, flags: CREATE, body }, Errno::EEXIST)
     }
 
-    /// Deletes a route of Fairlead's. A missing route is not an error.
+    /// Deletes a Fairlead route. A missing route is not an error.
     ///
     /// # Errors
-    /// The kernel's.
+    /// The kernel rejects the request.
     pub fn delete_route(&mut self, destination: IpNet) -> io::Result<()> {
         let body = our_route(destination, RT_SCOPE_NOWHERE);
         self.change(&Request { kind: RTM_DELROUTE, flags: 0, body }, Errno::ESRCH)
@@ -135,7 +135,7 @@ impl RouteSocket {
     /// Sets the hairpin mode of a bridge port. A missing port is not an error.
     ///
     /// # Errors
-    /// The kernel's.
+    /// The kernel rejects the request.
     pub fn set_hairpin(&mut self, port: u32, enabled: bool) -> io::Result<()> {
         let mut body = vec![0; LINK_HEADER];
         body[0] = AF_BRIDGE;
@@ -159,7 +159,7 @@ impl NetworkWatch {
     /// Subscribes in this thread's network namespace.
     ///
     /// # Errors
-    /// The system's.
+    /// The socket cannot be opened or subscribed.
     pub fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_ROUTE)?;
         socket.bind(&SocketAddr::new(0, 0))?;
@@ -172,7 +172,7 @@ impl NetworkWatch {
     /// Service, and the kernel's own come with an address notification.
     ///
     /// # Errors
-    /// The system's.
+    /// Receiving from the socket fails.
     pub fn wait(&self) -> io::Result<bool> {
         let is_local_route =
             |kind, body: &[u8]| matches!(kind, RTM_NEWROUTE | RTM_DELROUTE) && body.get(7) == Some(&RTN_LOCAL);
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_is_read_as_it_was_written() {
+    fn route_round_trips() {
         let destination = "10.96.0.0/12".parse().unwrap();
         let read = route(&our_route(destination, RT_SCOPE_LINK)).unwrap();
         assert_eq!((read.destination, read.metric), (destination, ROUTE_METRIC));
@@ -270,7 +270,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn a_truncated_or_random_message_yields_nothing_invalid(body in proptest::collection::vec(0_u8..16, 0..96)) {
+        fn parsers_tolerate_truncated_and_random_messages(body in proptest::collection::vec(0_u8..16, 0..96)) {
             proptest::prop_assert_eq!(interface(&body).is_some(), body.len() >= LINK_HEADER);
             proptest::prop_assert!(interface_address(&body).is_none_or(|address| !address.net.addr().is_loopback()));
             proptest::prop_assert!(route(&body).is_none() || matches!(body[0], AF_INET | AF_INET6));

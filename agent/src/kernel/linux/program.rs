@@ -1,4 +1,4 @@
-//! Runs a program in a network namespace. Arguments are typed values only; there is no shell.
+//! Runs programs and closures in a network namespace. Programs are started directly, without a shell.
 
 use crate::kernel::KernelError;
 use nix::sched::{CloneFlags, setns};
@@ -6,10 +6,10 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Runs `work` on a thread of its own inside a network namespace; `None` = the process's, on this thread.
+/// Runs `work` on a new thread inside the given network namespace, or on the current thread if `namespace` is `None`.
 ///
 /// # Errors
-/// [`KernelError::Namespace`] if it can't be entered.
+/// Returns [`KernelError::Namespace`] if the namespace cannot be entered or the new thread panics.
 pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T + Send) -> Result<T, KernelError> {
     let Some(path) = namespace else {
         return Ok(work());
@@ -20,11 +20,11 @@ pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T 
         Ok(work())
     };
     let joined = std::thread::scope(|scope| scope.spawn(entered).join());
-    let result = joined.unwrap_or_else(|_| Err(std::io::Error::other("its thread panicked")));
+    let result = joined.unwrap_or_else(|_| Err(std::io::Error::other("the namespace thread panicked")));
     result.map_err(|source| KernelError::Namespace { path: path.display().to_string(), source })
 }
 
-/// Runs a program to its end, with input, and gives what it printed.
+/// Runs a program to completion with `input` on stdin, and returns its stdout.
 pub(crate) fn run(
     namespace: Option<&Path>,
     program: &str,
@@ -49,7 +49,7 @@ fn run_here(program: &str, arguments: &[&str], input: &str) -> Result<String, Ke
         .spawn()
         .map_err(failed)?;
     let stdin = child.stdin.take();
-    // Written from a second thread: a program that prints before it has read all would wait for us for ever.
+    // Write from a second thread, to avoid a deadlock with a program that prints before it has read all its input.
     let output = std::thread::scope(|scope| {
         scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(input.as_bytes())));
         child.wait_with_output()
@@ -60,12 +60,12 @@ fn run_here(program: &str, arguments: &[&str], input: &str) -> Result<String, Ke
     }
     let mut said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if said.is_empty() {
-        said = output.status.to_string(); // It was killed, or died.
+        said = output.status.to_string(); // For example, it was killed by a signal.
     }
     Err(KernelError::Failed { program: program.to_owned(), message: with_line(said, input) })
 }
 
-/// The Debian package that has a program.
+/// Returns the Debian package that provides `program`.
 fn package_of(program: &str) -> &'static str {
     match program {
         "nft" => "nftables",
@@ -73,7 +73,7 @@ fn package_of(program: &str) -> &'static str {
     }
 }
 
-/// Adds the line of input that a message like "line 4 failed" means.
+/// Appends the input line that a message such as "line 4 failed" refers to.
 fn with_line(said: String, input: &str) -> String {
     let number = said
         .split("line ")

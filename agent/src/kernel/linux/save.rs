@@ -1,14 +1,18 @@
-//! `iptables-save`, which leaves out a table with rules that only `nft` can read. Who took that for an empty one would write
-//! everything again at every look.
+//! Runs `iptables-save` and detects the tables that it omits.
+//!
+//! `iptables-save` omits a table that has rules only `nft` can read. Treating that table as empty would make every
+//! drift check rewrite all rules.
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::program::run;
 use std::path::Path;
 
-/// Runs `iptables-save` (`program("save")`). `ours` is a chain that each table of ours has once we wrote to it.
+/// Runs `iptables-save`, whose name is `program("save")`, and returns its output.
+///
+/// `marker_chains` lists, by table, a chain that exists once Fairlead has written to that table.
 ///
 /// # Errors
-/// [`KernelError::Unreadable`]: one of these tables can't be read. One without our chain is as good as empty.
+/// Returns [`KernelError::Unreadable`] if an omitted table has its marker chain. One without it counts as empty.
 pub(super) fn save(
     namespace: Option<&Path>,
     program: impl Fn(&str) -> String,
@@ -27,7 +31,7 @@ pub(super) fn save(
     Ok(text)
 }
 
-/// The table that a line of the dump is about, if it says that iptables can't read it.
+/// Returns the table's name if `line` reports that iptables cannot read a table.
 fn unreadable(line: &str) -> Option<&str> {
     let (table, why) = line.strip_prefix("# Table `")?.split_once('\'')?;
     why.starts_with(" is incompatible").then_some(table)
@@ -38,8 +42,8 @@ mod tests {
     use super::unreadable;
 
     #[test]
-    fn only_a_table_that_is_left_out_is_unreadable() {
-        // As iptables-nft-save 1.8.9 prints them; the second one's rules follow.
+    fn only_omitted_table_is_unreadable() {
+        // Output of iptables-nft-save 1.8.9. After the second message, it still prints the table's rules.
         assert_eq!(unreadable("# Table `nat' is incompatible, use 'nft' tool."), Some("nat"));
         let bases = "# Table `nat' contains incompatible base-chains, use 'nft' tool to list them.";
         assert_eq!([bases, "*nat", "-A PREROUTING -j X"].map(unreadable), [None; 3]);

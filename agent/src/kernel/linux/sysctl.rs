@@ -20,7 +20,7 @@ pub fn is_on(path: &str) -> bool {
 /// Sets a sysctl.
 ///
 /// # Errors
-/// The system's, with the path in the message.
+/// The write fails. The message includes the path.
 pub fn write(path: &str, value: i64) -> io::Result<()> {
     let written = std::fs::write(Path::new(ROOT).join(path), value.to_string());
     written.map_err(|error| io::Error::new(error.kind(), format!("cannot write {ROOT}/{path}: {error}")))

@@ -1,7 +1,9 @@
-//! Netlink as bytes: attributes, messages, and a socket that sends many requests at once and matches each refusal to its
-//! request. Not the meaning of any message: `nftables` and `ipvs` know that.
+//! Netlink encoding and decoding, and a socket that sends requests in batches and matches each error to its request.
 //!
-//! INVARIANT: reading is total: a message or attribute that claims more bytes than there are is the end of the list.
+//! The meaning of the messages is left to the callers, such as `nftables` and `ipvs`.
+//!
+//! Invariant: parsing never fails or panics. A message or attribute whose length exceeds the remaining bytes ends the
+//! list.
 
 use crate::kernel::linux::dump;
 use netlink_sys::{Socket, SocketAddr};
@@ -9,55 +11,55 @@ use nix::sys::socket::{setsockopt, sockopt};
 use std::io;
 use std::net::IpAddr;
 
-/// Message type of an acknowledgement or a refusal.
+/// `NLMSG_ERROR`: the message type of an acknowledgement or an error.
 pub(super) const ERROR: u16 = 2;
-/// Message type of a dump's end.
+/// `NLMSG_DONE`: the message type that ends a dump.
 pub(super) const DONE: u16 = 3;
-/// Flag of every request.
+/// `NLM_F_REQUEST`: set on every request.
 pub(super) const REQUEST: u16 = 1;
-/// Flag: say when it is done.
+/// `NLM_F_ACK`: requests an acknowledgement.
 pub(super) const ACK: u16 = 4;
-/// Flag: an existing object is refused.
+/// `NLM_F_EXCL`: fails if the object exists.
 pub(super) const EXCLUSIVE: u16 = 0x200;
-/// Flag: a missing object is made.
+/// `NLM_F_CREATE`: creates the object if it is missing.
 pub(super) const CREATE: u16 = 0x400;
-/// Flag: list everything.
+/// `NLM_F_DUMP`: lists all objects.
 pub(super) const DUMP: u16 = 0x300;
-/// Flag of an attribute's type: attributes are within.
+/// `NLA_F_NESTED`: set in the type of an attribute that contains other attributes.
 pub(super) const NESTED: u16 = 0x8000;
 const HEADER: usize = 16;
 
-/// Bytes and requests sent at once: the answers to all of them must fit into the socket's buffer.
+/// Maximum bytes and maximum requests per send. The responses to all of them must fit in the socket's buffer.
 const SEND: (usize, usize) = (48 * 1024, 1024);
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Type and body of a message.
 type Message = (u16, Vec<u8>);
 
-/// A request.
+/// A netlink request.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     /// Message type.
     pub(super) kind: u16,
-    /// Flags beside [`REQUEST`].
+    /// Flags in addition to [`REQUEST`].
     pub(super) flags: u16,
-    /// What follows the message's header.
+    /// The payload that follows the netlink header.
     pub(super) body: Vec<u8>,
 }
 
-/// A socket.
+/// A netlink socket for requests and dumps.
 pub(super) struct Wire {
     socket: Socket,
     sequence: u32,
 }
 
 impl Wire {
-    /// Opens one of a protocol in this thread's network namespace, where it then stays.
+    /// Opens a socket for `protocol`. It stays in the calling thread's network namespace.
     pub(super) fn open(protocol: isize) -> io::Result<Self> {
         let mut socket = Socket::new(protocol)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // An error would otherwise come with all of what was sent.
+        // Otherwise each error would echo the whole request.
         socket.set_cap_ack(true)?;
         // Only batches of changes need large buffers, and they need the same capability as these options.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES);
@@ -65,12 +67,13 @@ impl Wire {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Has the kernel filter dumps, instead of sending all there is.
+    /// Enables strict checking, so that the kernel applies the filters in dump requests.
     pub(super) fn filter_dumps(&self) -> io::Result<()> {
         self.socket.set_netlink_get_strict_chk(true)
     }
 
-    /// Sends requests, each on its own, and gives the refused ones with the reason.
+    /// Sends `requests` in batches, and returns the index and error of each that failed. Requests succeed or fail
+    /// independently.
     pub(super) fn all(&mut self, requests: &[Request]) -> io::Result<Vec<(usize, io::Error)>> {
         let mut refused = Vec::new();
         let mut done = 0;
@@ -94,7 +97,7 @@ impl Wire {
         Ok(refused)
     }
 
-    /// Sends one request and gives the answers that come before its acknowledgement.
+    /// Sends one request and returns the messages that precede its acknowledgement.
     pub(super) fn ask(&mut self, request: &Request) -> io::Result<Vec<(u16, Vec<u8>)>> {
         Ok(self.exchange((request.kind, request.flags | ACK), &request.body)?.0)
     }
@@ -104,7 +107,7 @@ impl Wire {
         dump::retry(|| self.exchange((kind, DUMP), body))
     }
 
-    /// Returns the messages of the response, and whether it was interrupted.
+    /// Sends a request. Returns the messages of the response, and whether it was interrupted.
     fn exchange(&mut self, header: (u16, u16), body: &[u8]) -> io::Result<(Vec<Message>, bool)> {
         let mut bytes = Vec::new();
         self.write(&mut bytes, header, body);
@@ -130,7 +133,8 @@ impl Wire {
         send(&self.socket, bytes)
     }
 
-    /// Reads until the last request is answered.
+    /// Reads until request `last` is acknowledged. Passes each error to `on_error`, with its request's offset from
+    /// `first`.
     fn answers(&self, (first, last): (u32, u32), mut refused: impl FnMut(usize, io::Error)) -> io::Result<()> {
         loop {
             let (bytes, _) = self.socket.recv_from_full()?;
@@ -149,10 +153,10 @@ impl Wire {
     }
 }
 
-/// Sends all of it, or fails.
+/// Sends `bytes` as one datagram. A partial send is an error.
 pub(super) fn send(socket: &Socket, bytes: &[u8]) -> io::Result<()> {
     let sent = socket.send(bytes, 0)?;
-    if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("a netlink message was cut")) }
+    if sent == bytes.len() { Ok(()) } else { Err(io::Error::other("a netlink message was truncated while sending")) }
 }
 
 /// Appends an attribute.
@@ -164,14 +168,14 @@ pub(super) fn attribute(out: &mut Vec<u8>, kind: u16, value: &[u8]) {
     out.resize(out.len().next_multiple_of(4), 0);
 }
 
-/// Appends a text, with the zero that ends it.
+/// Appends a NUL-terminated string attribute.
 pub(super) fn text(out: &mut Vec<u8>, kind: u16, value: &str) {
     let mut bytes = value.as_bytes().to_vec();
     bytes.push(0);
     attribute(out, kind, &bytes);
 }
 
-/// Appends attributes within one.
+/// Appends a nested attribute whose content `body` writes.
 pub(super) fn nest(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; 2]);
@@ -181,7 +185,7 @@ pub(super) fn nest(out: &mut Vec<u8>, kind: u16, body: impl FnOnce(&mut Vec<u8>)
     out[start..start + 2].copy_from_slice(&length.to_ne_bytes());
 }
 
-/// Header and body of each message in a datagram.
+/// Returns the header and body of each message in a datagram.
 pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER], &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.first_chunk::<HEADER>()?;
@@ -192,12 +196,12 @@ pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = (&[u8; HEADER], &
     })
 }
 
-/// Messages in a datagram: type, sequence number, and what follows the header.
+/// Returns the type, sequence number and body of each message in a datagram.
 pub(super) fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[8..]), body))
 }
 
-/// Attributes: type without flags, and value.
+/// Returns the type, without flags, and the value of each attribute.
 pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(bytes.get(..2)?.try_into().ok()?));
@@ -208,17 +212,17 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
-/// The first attribute of a type; empty if there is none.
+/// Returns the value of the first attribute of type `kind`, or an empty slice if there is none.
 pub(super) fn within(bytes: &[u8], kind: u16) -> &[u8] {
     attributes(bytes).find(|(one, _)| *one == kind).map(|(_, value)| value).unwrap_or_default()
 }
 
-/// A number in this machine's order; 0 if there are too few bytes.
+/// Parses a `u32` in native byte order. Returns 0 if there are too few bytes.
 pub(super) fn number(bytes: &[u8]) -> u32 {
     bytes.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 
-/// The bytes of an address.
+/// Returns the bytes of an address in network order.
 pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
     match ip {
         IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -226,17 +230,17 @@ pub(super) fn octets(ip: IpAddr) -> Vec<u8> {
     }
 }
 
-/// An IPv4 or IPv6 address, by the number of bytes.
+/// Parses an IPv4 address from 4 bytes or an IPv6 address from 16.
 pub(crate) fn address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
-/// A text without the zero that ends it.
+/// Parses a string and removes its NUL terminator.
 pub(super) fn string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
 }
 
-/// What an answer says: the kernel's refusal, if it is one.
+/// Converts the status code in the body of an [`ERROR`] or [`DONE`] message to a result.
 pub(super) fn failure(body: &[u8]) -> io::Result<()> {
     let code = body.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, i32::from_ne_bytes);
     if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(code.wrapping_neg())) }
@@ -247,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn attributes_round_trip() {
         let mut body = Vec::new();
         nest(&mut body, 7, |out| {
             text(out, 1, "a");
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_no_message() {
+    fn parsers_tolerate_garbage() {
         for garbage in [&[][..], &[1], &[255; 64], &[0; 64], &[17, 0, 0, 0, 2, 0]] {
             assert!(messages(garbage).count() <= 1);
             let _ = attributes(garbage).count();

@@ -1,8 +1,12 @@
-//! Forgets stale flows, on a thread of its own: the rules are acknowledged without waiting for it.
+//! Deletes stale conntrack entries on a background thread, so that rule updates are acknowledged without waiting for
+//! it.
 //!
-//! A look is one dump of the kernel's table for everything that is to be forgotten; one costs O(flows), which the rules'
-//! latency must not. Looks take a small share of the time at most: what comes meanwhile joins the next. Best effort: a
-//! failure is logged. INVARIANT: a flow to an endpoint that a later batch serves again is not cut.
+//! A scan dumps the conntrack table for all pending requests together. Its cost grows with the number of flows, which
+//! must not add to the latency of rule updates. Scans are throttled to a small share of a core, and requests that
+//! arrive in the meantime join the next scan. Deletion is best effort: failures are logged.
+//!
+//! Invariant: a TCP connection to an endpoint that a later batch serves again is not deleted. The same holds for flows
+//! of any protocol in the sweep at startup.
 
 mod table;
 
@@ -23,35 +27,41 @@ use std::time::{Duration, Instant};
 pub use table::Asked;
 use table::{Entry, Filter, Table};
 
-/// What looks may cost before they must rest: a few changes now and then are looked after at once.
+/// CPU time that scans may use before they are throttled, so that occasional changes are handled immediately.
 const SAVINGS: Duration = Duration::from_millis(50);
-/// Beyond that a look is followed by a rest: so many times what it cost, which is a quarter percent of a core, …
+/// Once throttled, a scan is followed by a pause of this many times its CPU time, which is 0.25% of a core.
 const REST: u32 = 400;
-/// … but this is long enough, and half of it for flows that are lost without us: a TCP client hears or times out, …
+/// Upper limit of the pause. It is halved for UDP and SCTP flows, which stay broken until they are deleted, whereas a
+/// TCP client is reset or times out.
 const LONG_REST: Duration = Duration::from_secs(4);
-/// … unless a look costs so much that this part of a core would be exceeded.
+/// The pause is at least this many times the scan's CPU time, even if that exceeds [`MAX_PAUSE`].
 const LEAST_REST: u32 = 3;
-/// Addresses are looked for one by one, the kernel comparing, up to one for so many flows, and a few at most; otherwise one
-/// look shows all. Each walks the whole table (10 ms for 262,144 buckets, however few flows); with 200,000 flows the kernel
-/// takes 55 ms to compare and 390 ms to show all.
+/// One kernel-filtered dump per address is allowed for each this many flows in the table, up to [`MAX_FILTERED_DUMPS`].
+/// With more addresses, a single dump per family covers them all.
+///
+/// Every dump walks the whole table (10 ms for 262,144 buckets, however few flows). With 200,000 flows a filtered dump
+/// takes 55 ms and an unfiltered one 390 ms.
 const FLOWS_AN_ADDRESS: usize = 20_000;
-/// The few.
+/// Maximum number of per-address dumps in one scan.
 const ONE_BY_ONE: usize = 6;
-/// Before a look: whoever asked for it is about to acknowledge its rules, and on a host with one core would wait for it.
+/// Delay before a scan. The requester is about to acknowledge its rules, and on a single core the scan would hold it
+/// up.
 const AFTER_YOU: Duration = Duration::from_millis(2);
-/// From the first look to the second: a packet that read the old rules may have made its flow behind the first.
+/// Delay from the first scan to the second. A packet that matched the old rules may create its entry after the first
+/// scan.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
 
-/// Who answers each of some flows, as this thread's network namespace has them; `None`: there is no such flow.
+/// Returns the reply source of each flow, which is the endpoint that it was translated to, or `None` if it has no
+/// conntrack entry. Uses the calling thread's network namespace.
 ///
 /// # Errors
-/// The table can't be read.
+/// The conntrack table cannot be read.
 pub fn answering(flows: &[Asked]) -> io::Result<Vec<Option<SocketAddr>>> {
     let mut table = Table::open()?;
     flows.iter().map(|flow| table.answering(flow)).collect()
 }
 
-/// Forgets flows of one network namespace.
+/// Deletes stale conntrack entries of one network namespace in the background.
 #[derive(Debug, Default)]
 pub(super) struct Forgetter {
     shared: Arc<Shared>,
@@ -66,27 +76,31 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Counts what was asked.
+    /// Logical clock that orders deletion requests and endpoint updates.
     now: u64,
-    /// To be looked for, and whether for the second time; by when it was asked.
+    /// Requests that wait for their first or second scan.
     waiting: Vec<Wanted>,
-    /// Asked since when, of what is being looked for.
+    /// The lowest sequence number among the requests of the scan in progress, if there is one.
     looking: Option<u64>,
-    /// When an endpoint was last given new flows, as far as something older is still to be forgotten.
+    /// The sequence number at which each endpoint was last served. Retained only while an older request is outstanding.
     served: BTreeMap<SocketAddr, u64>,
+    /// Set when the [`ConntrackCleaner`] is dropped.
     closed: bool,
 }
 
+/// A request to delete the conntrack entries of some flows.
 #[derive(Clone, Debug)]
 struct Wanted {
     flows: Flows,
+    /// The value of [`State::sequence`] when the request was made.
     asked: u64,
-    /// `None`: at once, and once more.
+    /// When the second scan is due; `None` until the first scan, which is due immediately.
     due: Option<Instant>,
 }
 
 impl Forgetter {
-    /// Some endpoints are about to get new flows: those of TCP are not cut for what was asked before.
+    /// Records that `endpoints` are about to receive new flows, so that earlier requests do not delete their TCP
+    /// connections.
     pub(super) fn serve(&self, endpoints: impl Iterator<Item = SocketAddr>) {
         let mut state = self.shared.lock();
         if state.is_idle() {
@@ -97,13 +111,13 @@ impl Forgetter {
         state.served.extend(endpoints.map(|endpoint| (endpoint, now)));
     }
 
-    /// Has flows forgotten soon.
+    /// Queues `flows` for deletion, and starts the worker thread on first use.
     pub(super) fn forget(&self, namespace: Option<&Path>, flows: Vec<Flows>) {
         if flows.is_empty() {
             return;
         }
         let mut state = self.shared.lock();
-        // Who rests before a look for some flows of TCP needn't hear of more.
+        // The worker already knows that a scan is due, and more TCP flows do not shorten its pause.
         let heard = state.waiting.last().is_some_and(|last| last.due.is_none())
             && flows.iter().all(|flows| flows.frontend.protocol == Protocol::Tcp);
         state.now += 1;
@@ -119,14 +133,14 @@ impl Forgetter {
             let work = move || Worker { shared, namespace, table: None }.run();
             match std::thread::Builder::new().name("conntrack".into()).spawn(work) {
                 Ok(handle) => *thread = Some(handle),
-                Err(error) => tracing::warn!(%error, "stale flows can't be forgotten"),
+                Err(error) => tracing::warn!(%error, "failed to start the thread that deletes stale conntrack entries"),
             }
         }
     }
 }
 
 impl Drop for Forgetter {
-    /// What waits for its first look still gets it.
+    /// Waits for the worker, which still runs the first scan of pending requests but no second scans.
     fn drop(&mut self) {
         self.shared.lock().closed = true;
         self.shared.changed.notify_all();
@@ -147,7 +161,7 @@ impl State {
         self.waiting.is_empty() && self.looking.is_none()
     }
 
-    /// What is due; the others go on waiting.
+    /// Removes and returns the requests that are due, and marks a scan as in progress.
     fn take_due(&mut self) -> Vec<Wanted> {
         let now = Instant::now();
         let closed = self.closed;
@@ -157,7 +171,7 @@ impl State {
         due
     }
 
-    /// How long until something is due; `None`: nothing waits.
+    /// Returns the time until the next request is due, or `None` if none is pending.
     fn next(&self) -> Option<Duration> {
         let now = Instant::now();
         self.waiting
@@ -166,25 +180,28 @@ impl State {
             .min()
     }
 
-    /// A look is over; what it looked for the first time is looked for once more.
-    fn looked(&mut self, wanted: Vec<Wanted>) {
+    /// Ends a scan and schedules a second one for the requests that had their first, except for the sweep at startup.
+    fn looked(&mut self, requests: Vec<Wanted>) {
         self.looking = None;
         let due = Some(Instant::now() + AGAIN_AFTER);
         let others = |wanted: &Wanted| matches!(wanted.flows.answered, Answered::ByOthersThan(_));
-        let first = wanted.into_iter().filter(|wanted| wanted.due.is_none() && !others(wanted));
+        let first = requests.into_iter().filter(|wanted| wanted.due.is_none() && !others(wanted));
         self.waiting.extend(first.map(|wanted| Wanted { due, ..wanted }));
         let oldest = self.waiting.iter().map(|wanted| wanted.asked).min().unwrap_or(u64::MAX);
         self.served.retain(|_, at| *at > oldest);
     }
 
-    /// The endpoint got new flows after this was asked: this flow may be one of them. A UDP client finds its way again.
+    /// Returns whether `flow` must be kept because its endpoint was served after `request` was made, so that the flow
+    /// may be new.
+    ///
+    /// UDP and SCTP flows are protected only from the sweep at startup: their next packet creates a new entry.
     fn is_spared(&self, flow: &Flow, wanted: &Wanted) -> bool {
         let matters = flow.protocol == Protocol::Tcp || matches!(wanted.flows.answered, Answered::ByOthersThan(_));
         matters && self.served.get(&flow.answered_from).is_some_and(|at| *at > wanted.asked)
     }
 }
 
-/// What a look is for, by frontend.
+/// The requests of a scan, indexed by frontend.
 struct Index<'a>(BTreeMap<Frontend, Vec<&'a Wanted>>);
 
 impl<'a> Index<'a> {
@@ -222,11 +239,11 @@ impl Worker {
                 Ok(count) => metrics::counter!("fairlead_agent_flows_forgotten_total").increment(count as u64),
                 Err(error) => {
                     self.table = None;
-                    tracing::warn!(%error, "stale flows could not be forgotten");
+                    tracing::warn!(%error, "failed to delete stale conntrack entries");
                 }
             }
             metrics::histogram!("fairlead_agent_flows_look_seconds").record(begun.elapsed().as_secs_f64());
-            // What an agent looks for at its start comes once.
+            // The sweep at startup runs only once, so it is not charged to the budget.
             let once = wanted.iter().any(|one| matches!(one.flows.answered, Answered::ByOthersThan(_)));
             let cost = if once { Duration::ZERO } else { cpu_time().saturating_sub(spent) };
             let ended = Instant::now();
@@ -235,8 +252,9 @@ impl Worker {
         }
     }
 
-    /// Until something is due and the rest is over, after a look that ended then and cost so much. `false`: there is nothing
-    /// more to do.
+    /// Blocks until a request is due and the pause is over. Returns `false` if the worker should exit.
+    ///
+    /// `throttled_scan` is the end time and CPU time of the last scan, if it exceeded the budget.
     fn wait(&self, tired: Option<(Instant, Duration)>) -> bool {
         let mut state = self.shared.lock();
         loop {
@@ -279,7 +297,8 @@ impl Worker {
             if entries.is_empty() {
                 return Ok(0);
             }
-            // Held until they are deleted: whoever serves an endpoint again says so before its first new flow.
+            // Hold the lock until the entries are deleted. An endpoint that is served again is recorded under this lock
+            // before it gets its first new flow.
             let state = self.shared.lock();
             let is_stale =
                 |entry: &Entry<'_>| index.selecting(&entry.flow).any(|wanted| !state.is_spared(&entry.flow, wanted));
@@ -289,11 +308,11 @@ impl Worker {
     }
 }
 
-/// A look's parts, by family and by the one address that answers what is looked for, if it has one.
+/// Splits a scan into dumps, keyed by family and by the reply address that the kernel can filter on, if any.
 fn grouped(wanted: &[Wanted], flows: usize) -> BTreeMap<(Family, Option<IpAddr>), Vec<&Wanted>> {
     let mut groups: BTreeMap<(Family, Option<IpAddr>), Vec<&Wanted>> = BTreeMap::new();
     for one in wanted {
-        // The kernel compares addresses of IPv4 only.
+        // The kernel's filter works only for IPv4 addresses.
         let address = one.flows.answering().filter(IpAddr::is_ipv4);
         groups.entry((one.flows.family, address)).or_default().push(one);
     }
@@ -308,13 +327,14 @@ fn grouped(wanted: &[Wanted], flows: usize) -> BTreeMap<(Family, Option<IpAddr>)
     whole
 }
 
-/// How long to rest after a look of a cost; half of it, if there is a hurry, but never so little that looks take more than their part.
+/// Returns the pause after a scan that used `cost` of CPU time. It is halved if `is_urgent`, but is never less than
+/// [`MIN_PAUSE_FACTOR`] times the cost.
 fn rest(cost: Duration, hurry: bool) -> Duration {
     let part = if hurry { 2 } else { 1 };
     (cost * (REST / part)).min((LONG_REST / part).max(cost * LEAST_REST))
 }
 
-/// What this thread has used of a core: on a busy machine a look takes longer, but is no greater load.
+/// Returns this thread's CPU time. Unlike wall time, it does not grow when the machine is busy.
 fn cpu_time() -> Duration {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else {
         return Duration::ZERO;
@@ -338,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_that_is_served_again_is_spared() {
+    fn protects_endpoint_that_is_served_again() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
         let mut state = State::default();
         state.served.insert(endpoint, 5);
@@ -350,12 +370,12 @@ mod tests {
         ] {
             let one = wanted(answered.clone(), asked, protocol);
             let flow = flow("10.244.0.1:80", protocol);
-            assert_eq!(state.is_spared(&flow, &one), spared, "{answered:?} asked at {asked}, {protocol:?}");
+            assert_eq!(state.is_spared(&flow, &one), spared, "{answered:?} requested at {asked}, {protocol:?}");
         }
     }
 
     #[test]
-    fn what_was_looked_for_is_looked_for_once_more_and_then_no_more() {
+    fn scans_each_request_exactly_twice() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
         let mut state = State { waiting: vec![wanted(Answered::By(endpoint), 1, Protocol::Tcp)], ..State::default() };
         assert_eq!(state.next(), Some(Duration::ZERO));
@@ -363,21 +383,21 @@ mod tests {
         assert_eq!((due.len(), state.looking, state.is_idle()), (1, Some(1), false));
         state.served.insert(endpoint, 2);
         state.looked(due);
-        assert!(state.take_due().is_empty(), "not yet");
-        assert!(state.served.contains_key(&endpoint), "the second look must know");
+        assert!(state.take_due().is_empty(), "the second scan is not due yet");
+        assert!(state.served.contains_key(&endpoint), "the second scan needs the served endpoints");
         state.waiting[0].due = Some(Instant::now());
         let due = state.take_due();
         assert_eq!(due.len(), 1);
         state.looked(due);
         assert!(state.is_idle() && state.served.is_empty());
-        // At the end only what was never looked for is.
+        // After closing, second scans are skipped.
         state.waiting = vec![Wanted { due: Some(Instant::now()), ..wanted(Answered::By(endpoint), 3, Protocol::Tcp) }];
         state.closed = true;
         assert!(state.take_due().is_empty());
     }
 
     #[test]
-    fn few_addresses_among_many_flows_are_looked_for_one_by_one() {
+    fn filters_by_address_only_for_few_addresses_and_many_flows() {
         let by = |address: &str| wanted(Answered::By(address.parse().unwrap()), 1, Protocol::Tcp);
         let two = [by("10.244.0.1:80"), by("10.244.0.2:80"), by("10.244.0.2:81")];
         assert_eq!(grouped(&two, 100_000).len(), 2);
@@ -388,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn looks_cost_a_small_part_of_a_core() {
+    fn pause_limits_cpu_share_of_scans() {
         for (cost, expect, hurried) in [(1, 400, 200), (10, 4_000, 2_000), (700, 4_000, 2_100), (1_400, 4_200, 4_200)] {
             let rests = [false, true].map(|hurry| rest(Duration::from_millis(cost), hurry).as_millis());
             assert_eq!(rests, [expect, hurried], "{cost} ms");
@@ -396,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn selections_are_found_by_frontend() {
+    fn index_matches_requests_by_frontend() {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
         let address = wanted(Answered::By(endpoint), 1, Protocol::Tcp);
         let mut node_port = address.clone();

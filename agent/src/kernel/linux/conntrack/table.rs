@@ -1,9 +1,12 @@
-//! ctnetlink: the kernel's table of flows, read entry by entry and deleted from. Not what is stale, only how it is told apart.
+//! Reads and deletes conntrack entries over ctnetlink. The caller decides which entries are stale.
 //!
-//! INVARIANT: memory is bounded by one datagram of a dump, however many entries there are; an entry is deleted by its tuple
-//! and its id together, so that one which took its place is not meant. That isn't enough for closed TCP connections: the id is
-//! made of the tuple and the entry's place in memory (`nf_ct_get_id`), and a client that uses its port again gets both again.
-//! They are left alone. A new connection takes their place by itself, and finds its endpoint by the rules.
+//! Invariants:
+//! - Memory use is bounded by one datagram of a dump, regardless of the number of entries.
+//! - An entry is deleted by tuple and ID together, so that a new entry with the same tuple is not affected.
+//!
+//! The ID does not suffice for closed TCP connections: it is derived from the tuple and the entry's memory address
+//! (`nf_ct_get_id`), and a client that reuses its port gets the same of both. Closed connections are therefore skipped.
+//! A new connection replaces such an entry anyway, and the rules select its endpoint.
 
 use crate::kernel::linux::nftables::netlink::{family_number, message, messages};
 use crate::kernel::linux::wire::{
@@ -17,9 +20,9 @@ use nix::errno::Errno;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
-/// What the kernel is offered for a piece of a dump.
+/// Size of the receive buffer for one datagram of a dump.
 const PIECE_BYTES: usize = 64 * 1024;
-/// Deletions that are sent at once: their answers must fit a socket's buffer if every entry ended by itself meanwhile.
+/// Maximum deletions per send. Their errors must fit in the socket's buffer even if every entry has expired meanwhile.
 const DELETIONS: usize = 256;
 
 const SUBSYSTEM: u16 = 1 << 8;
@@ -29,7 +32,7 @@ const DELETE: u16 = SUBSYSTEM | 2;
 const STATISTICS: u16 = SUBSYSTEM | 5;
 /// CTA_STATS_GLOBAL_ENTRIES.
 const ENTRIES: u16 = 1;
-/// nfgenmsg.
+/// Size of `struct nfgenmsg`.
 const GENERIC: usize = 4;
 
 // linux/netfilter/nfnetlink_conntrack.h
@@ -46,40 +49,40 @@ const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 const TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
-/// TCP_CONNTRACK_TIME_WAIT: both ends said that they are done.
+/// TCP_CONNTRACK_TIME_WAIT: both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
 
-// Which parts of a tuple a dump's filter compares (kernel 5.8, net/netfilter/nf_internals.h).
+// Flags that select the tuple fields that a dump filter compares (since Linux 5.8, net/netfilter/nf_internals.h).
 const BY_SOURCE: u32 = 1;
 const BY_DESTINATION: u32 = 1 << 1;
 const BY_PROTOCOL: u32 = 1 << 3;
 const BY_SOURCE_PORT: u32 = 1 << 4;
 const BY_DESTINATION_PORT: u32 = 1 << 5;
 
-/// A flow that this host began, by its first packet.
+/// Identifies a flow that this host opened, by the addresses of its first packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Protocol.
+    /// Transport protocol.
     pub protocol: Protocol,
-    /// Where it came from.
+    /// Source address and port.
     pub from: SocketAddr,
-    /// Where it went.
+    /// Destination address and port, before translation.
     pub to: SocketAddr,
 }
 
-/// An entry of the table.
+/// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Entry<'a> {
-    /// What it says.
+    /// The flow that the entry tracks.
     pub(super) flow: Flow,
-    /// A connection that both ends closed.
+    /// Whether this is a TCP connection that both ends have closed.
     closed: bool,
     tuple: &'a [u8],
     id: &'a [u8],
 }
 
-/// What the selections of a look have in common: the kernel compares that much, and shows less. A kernel that doesn't know
-/// filters shows all.
+/// A dump filter with the fields that all requests of a dump have in common, so that the kernel returns fewer entries.
+/// A kernel without filter support returns all entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Filter {
     protocol: Option<Protocol>,
@@ -88,7 +91,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    /// Of some selections, one at least.
+    /// Returns the narrowest filter that matches all of `flows`, which should not be empty.
     pub(super) fn common<'a>(flows: impl Iterator<Item = &'a Flows>) -> Self {
         let of = |flows: &Flows| {
             let port = if let Answered::By(endpoint) = flows.answered { Some(endpoint.port()) } else { None };
@@ -101,13 +104,14 @@ impl Filter {
         flows.map(of).reduce(Self::both).unwrap_or_default()
     }
 
+    /// Keeps only the fields on which both filters agree.
     fn both(self, other: Self) -> Self {
         fn same<T: PartialEq>(one: Option<T>, other: Option<T>) -> Option<T> {
             one.filter(|one| other.as_ref() == Some(one))
         }
         let protocol = same(self.protocol, other.protocol);
         let ends = |one: (Option<IpAddr>, Option<u16>), other: (Option<IpAddr>, Option<u16>)| {
-            // The kernel compares ports with a protocol only.
+            // The kernel compares ports only if the filter also has a protocol.
             (same(one.0, other.0), same(one.1, other.1).filter(|_| protocol.is_some()))
         };
         Self {
@@ -132,7 +136,7 @@ impl Filter {
         });
     }
 
-    /// Writes one end of a tuple; which parts of it are to be compared.
+    /// Writes one end of a tuple and returns the flags of the fields to compare.
     fn tuple(
         self,
         out: &mut Vec<u8>,
@@ -141,7 +145,7 @@ impl Filter {
     ) -> u32 {
         let mut compared = 0;
         nest(out, kind, |out| {
-            // Linux compares IPv6 addresses the wrong way round: it shows all that differ (seen with 6.18).
+            // Linux inverts the comparison of IPv6 addresses and returns the entries that differ (observed on 6.18).
             if let Some(address) = address.filter(|_| family == Family::V4) {
                 compared |= if source { BY_SOURCE } else { BY_DESTINATION };
                 nest(out, TUPLE_IP, |out| ip(out, (family, source), address));
@@ -161,7 +165,7 @@ impl Filter {
     }
 }
 
-/// The table. Two sockets: one's dump goes on while the other deletes.
+/// The conntrack table. It uses two sockets, so that entries can be deleted while a dump is in progress.
 pub(super) struct Table {
     dumping: Socket,
     deleting: Socket,
@@ -169,20 +173,20 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Opens it in this thread's network namespace, where it then stays.
+    /// Opens the table of the calling thread's network namespace. The sockets stay in that namespace.
     pub(super) fn open() -> io::Result<Self> {
         let open = || {
             let mut socket = Socket::new(NETLINK_NETFILTER)?;
             socket.bind_auto()?;
             socket.connect(&NetlinkAddress::new(0, 0))?;
-            // An error would otherwise come with all of what was sent.
+            // Otherwise each error would echo the whole request.
             socket.set_cap_ack(true)?;
             Ok::<_, io::Error>(socket)
         };
         Ok(Self { dumping: open()?, deleting: open()?, sequence: 0 })
     }
 
-    /// How many entries this namespace has.
+    /// Returns the number of entries in the network namespace.
     pub(super) fn count(&mut self) -> io::Result<u32> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut request = Vec::new();
@@ -197,10 +201,11 @@ impl Table {
                 return Ok(u32::from_be_bytes(count));
             }
         }
-        Err(io::Error::other("the kernel doesn't say how many flows there are"))
+        Err(io::Error::other("the kernel did not report the number of conntrack entries"))
     }
 
-    /// Who answers a flow, by the table: the endpoint that it was translated to. `None`: there is no such flow.
+    /// Returns the reply source of `flow`, which is the endpoint that it was translated to, or `None` if it has no
+    /// entry.
     pub(super) fn answering(&mut self, flow: &Asked) -> io::Result<Option<SocketAddr>> {
         self.sequence = self.sequence.wrapping_add(1);
         let family = Family::of(flow.to.ip());
@@ -231,8 +236,10 @@ impl Table {
         Ok(None)
     }
 
-    /// Shows the entries piece by piece, but for closed connections, and deletes those that `choose` leaves in a piece. How many
-    /// it deleted.
+    /// Dumps the entries that match `filter`, except closed connections, and returns how many were deleted.
+    ///
+    /// `on_entries` receives the entries of each datagram and a function that deletes entries. It returns how many it
+    /// deleted.
     pub(super) fn delete_where(
         &mut self,
         family: Family,
@@ -247,7 +254,7 @@ impl Table {
         });
         send(&self.dumping, &request)?;
         let mut count = 0;
-        // The kernel fills as much as it has once been offered.
+        // The kernel sizes a dump's datagrams by the largest receive buffer that it has seen.
         let mut piece = Vec::with_capacity(PIECE_BYTES);
         loop {
             piece.clear();
@@ -273,7 +280,7 @@ impl Table {
     }
 }
 
-/// Deletes entries; one that ended by itself meanwhile is none of them.
+/// Deletes entries and returns how many were deleted, not counting those that had already expired.
 fn delete((socket, sequence): (&Socket, &mut u32), family: Family, stale: &[Entry<'_>]) -> io::Result<usize> {
     let mut count = 0;
     for group in stale.chunks(DELETIONS) {
@@ -292,7 +299,7 @@ fn delete((socket, sequence): (&Socket, &mut u32), family: Family, stale: &[Entr
     Ok(count)
 }
 
-/// Reads until the last message's answer: how many entries weren't there any more.
+/// Reads until request `last` is acknowledged, and returns how many entries no longer existed.
 fn answers(socket: &Socket, last: u32) -> io::Result<usize> {
     let mut missing = 0;
     loop {
@@ -313,7 +320,8 @@ fn answers(socket: &Socket, last: u32) -> io::Result<usize> {
     }
 }
 
-/// An entry of the protocols that services have, in no zone: our rules work in none.
+/// Parses an entry. Returns `None` for a protocol that Services do not use, or for an entry in a conntrack zone, since
+/// Fairlead's rules use only the default zone.
 fn read(body: &[u8], family: Family) -> Option<Entry<'_>> {
     let (mut original, mut reply, mut id, mut closed) = (None, None, None, false);
     for (kind, value) in attributes(body.get(GENERIC..)?) {
@@ -333,7 +341,7 @@ fn read(body: &[u8], family: Family) -> Option<Entry<'_>> {
     Some(Entry { flow, closed, tuple, id })
 }
 
-/// A tuple's source or destination.
+/// Parses a tuple's source or destination.
 fn end(tuple: &[u8], (family, source): (Family, bool)) -> Option<SocketAddr> {
     let address = within(within(tuple, TUPLE_IP), address_kind(family, source));
     let port = within(within(tuple, TUPLE_PROTOCOL), if source { SOURCE_PORT } else { DESTINATION_PORT });
@@ -360,7 +368,7 @@ fn address_kind(family: Family, source: bool) -> u16 {
     }
 }
 
-/// IANA's number.
+/// Returns the IANA protocol number.
 fn number(protocol: Protocol) -> u8 {
     crate::plan::nftables::set::protocol_number(protocol)
 }
@@ -380,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_is_what_all_have_in_common() {
+    fn common_filter_keeps_only_shared_fields() {
         let one = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Udp);
         let whole = Filter::common([&one].into_iter());
         let vip = Some("10.96.0.10".parse().unwrap());
@@ -399,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_no_entry() {
+    fn parse_entry_rejects_garbage() {
         for garbage in [&[][..], &[1], &[0; 64], &[255; 64], &[0, 0, 0, 0, 8, 0, 1, 128, 4, 0, 1, 128]] {
             assert_eq!(read(garbage, Family::V4), None);
             assert_eq!(read(garbage, Family::V6), None);

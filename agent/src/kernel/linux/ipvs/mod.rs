@@ -1,6 +1,7 @@
-//! IPVS of the host or of a network namespace, and what belongs to it: ipsets, local routes and a few rules of iptables.
+//! The IPVS backend: virtual servers, and the ipsets, local routes and fixed iptables rules that support them.
 //!
-//! All but the fixed rules goes over netlink, from the process. IPVS tells nobody of changes, so drift is found by reading.
+//! Everything except the fixed rules is programmed directly over netlink. IPVS has no change notifications, so drift is
+//! found by polling.
 
 mod routes;
 mod rules;
@@ -28,14 +29,14 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Time between two readings, if they don't take long.
+/// Interval between drift checks while they are fast.
 const READ_EVERY: Duration = Duration::from_secs(1);
-/// Changes of virtual servers within which the new ones come first.
+/// Number of server operations per chunk. Within a chunk, new virtual servers are created first.
 const TOGETHER: usize = 512;
-/// A set that a rule looked into until just now may count as in use a little longer.
+/// Retries for destroying a set, which can stay in use briefly after the last rule that refers to it is removed.
 const DESTROY_TRIES: u32 = 20;
 
-/// IPVS.
+/// The IPVS [`Kernel`] of the host or of a network namespace.
 pub struct Ipvs {
     pub(crate) namespace: Option<PathBuf>,
     sockets: Mutex<Option<Sockets>>,
@@ -45,13 +46,13 @@ pub struct Ipvs {
 
 struct Sockets {
     generic: Wire,
-    /// The number of IPVS there.
+    /// The generic netlink family ID of IPVS.
     family: u16,
     netfilter: Wire,
     route: Wire,
 }
 
-/// What carries an op.
+/// The kernel interface that executes an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Channel {
     Servers,
@@ -82,17 +83,17 @@ impl Sockets {
 }
 
 impl Ipvs {
-    /// Of a network namespace, by its file; `None` = the process's.
+    /// Creates a backend for the network namespace whose file is at `namespace`, or for the process's own if `None`.
     #[must_use]
     pub fn new(namespace: Option<PathBuf>) -> Self {
         let rules = Arc::new(Rules::new(namespace.clone()));
         Self { rules, namespace, sockets: Mutex::default(), forgetter: Forgetter::default() }
     }
 
-    /// Whether this host's kernel has what is needed; nothing is changed, but modules may be loaded.
+    /// Checks that the kernel supports IPVS mode. Changes nothing, but may load kernel modules.
     ///
     /// # Errors
-    /// [`KernelError`]: what is missing.
+    /// Returns a [`KernelError`] that names what is missing.
     pub fn check(&self) -> Result<(), KernelError> {
         let sets = self.netlink("listing sets", |sockets| Ok(sets::names(&mut sockets.netfilter)))?;
         if let Err(source) = sets {
@@ -104,10 +105,10 @@ impl Ipvs {
         self.rules.fresh().map(|_| ())
     }
 
-    /// Makes the kernel's settings what IPVS needs, and says what can't be had.
+    /// Checks kernel support and sets the sysctls that IPVS mode requires. Logs a warning for each that cannot be set.
     ///
     /// # Errors
-    /// [`KernelError`] if that can't even be tried.
+    /// Returns [`KernelError`] if [`Self::check`] fails or the namespace cannot be entered.
     pub fn prepare(&self) -> Result<(), KernelError> {
         self.check()?;
         for finding in settings::apply(self.namespace.as_deref())? {
@@ -116,16 +117,17 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Removes what is ours and nothing else.
+    /// Removes everything that Fairlead created, and nothing else.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be read or removed.
+    /// Returns [`KernelError`] if reading or removing it fails.
     pub fn clean(&self) -> Result<(), KernelError> {
         let ops = cleanup(&self.observe()?);
         if ops.is_empty() { Ok(()) } else { self.execute(&ops) }
     }
 
-    /// True if something of ours is here, as far as names tell: a host without any of it needs no IPVS to say so.
+    /// Returns whether Fairlead's IPVS device or any of its ipsets exists, going by their names. Works on hosts without
+    /// IPVS.
     #[must_use]
     pub fn is_here(&self) -> bool {
         let seen = program::in_namespace(self.namespace.as_deref(), || {
@@ -136,20 +138,22 @@ impl Ipvs {
         matches!(seen, Ok(Ok(true)))
     }
 
-    /// Connections that are established through IPVS.
+    /// Returns the established IPVS connections.
     ///
     /// # Errors
-    /// [`KernelError`] if they can't be read.
+    /// Returns [`KernelError`] if the connection table cannot be read.
     pub fn connections(&self) -> Result<BTreeSet<Connection>, KernelError> {
         Ok(servers::established(&self.proc("ip_vs_conn")?))
     }
 
-    /// Removes virtual servers but those that carry some of these connections, and all the rest once there is none: for a
-    /// host that another mode serves. True: nothing is left. IPVS' own counts don't tell: answers that another mode carries
-    /// stir old entries of the same ports.
+    /// Drains IPVS after a switch to another mode, and returns whether nothing is left.
+    ///
+    /// Removes the virtual servers that carry none of the `live` connections, and everything else once `live` is empty.
+    /// IPVS's own connection counts are unreliable here: replies that the other mode carries refresh old entries with
+    /// the same ports.
     ///
     /// # Errors
-    /// [`KernelError`] if it can't be read or removed.
+    /// Returns [`KernelError`] if reading or removing the state fails.
     pub fn drain(&self, live: &BTreeSet<Connection>) -> Result<bool, KernelError> {
         let observed = self.observe()?;
         let ops = if live.is_empty() { cleanup(&observed) } else { idle(&observed, live.iter().map(|(_, to)| *to)) };
@@ -159,7 +163,7 @@ impl Ipvs {
         Ok(live.is_empty())
     }
 
-    /// Does something over netlink; sockets of which one failed are opened anew the next time.
+    /// Runs `work` with the netlink sockets. If it fails, the sockets are closed and the next call reopens them.
     fn netlink<T>(&self, what: &str, work: impl FnOnce(&mut Sockets) -> io::Result<T>) -> Result<T, KernelError> {
         let mut slot = lock(&self.sockets);
         let mut sockets = match slot.take() {
@@ -176,7 +180,7 @@ impl Ipvs {
     }
 
     fn proc(&self, name: &str) -> Result<String, KernelError> {
-        // By the thread: a process has the network of its first one.
+        // Use `thread-self`, because `/proc/self/net` shows the main thread's network namespace.
         let path = Path::new("/proc/thread-self/net").join(name);
         let read = program::in_namespace(self.namespace.as_deref(), || std::fs::read_to_string(&path))?;
         read.map_err(|source| KernelError::Netlink { what: path.display().to_string(), source })
@@ -288,11 +292,12 @@ impl Ipvs {
         Ok(())
     }
 
-    /// A virtual server that can't be had is noted, and the rest goes on.
+    /// Executes server operations. Records failed ones in `failed` and continues with the rest.
     fn execute_servers(&self, ops: &[Op], lost: &mut Lost) -> Result<(), KernelError> {
         let mut refused = Vec::new();
         for part in ops.chunks(TOGETHER) {
-            // Real servers only of virtual ones that we made: in another's they would take its connections.
+            // Add real servers only after their virtual server was created. In another program's virtual server they
+            // would take over its connections.
             let (new, rest): (Vec<&Op>, Vec<&Op>) = part.iter().partition(|op| matches!(op, Op::Add { .. }));
             self.ask_servers(&new, (lost, &mut refused))?;
             self.ask_servers(&rest, (lost, &mut refused))?;
@@ -317,16 +322,16 @@ impl Ipvs {
             let requests: Vec<Request> = group.iter().filter_map(|op| servers::request(op, sockets.family)).collect();
             sockets.generic.all(&requests)
         })?;
-        for (at, error) in done {
-            let gone = matches!(group[at], Op::Delete { .. } | Op::Unreal { .. });
+        for (index, error) in done {
+            let gone = matches!(group[index], Op::Delete { .. } | Op::Unreal { .. });
             let errno = error.raw_os_error().unwrap_or_default();
             if gone && [Errno::ESRCH as i32, Errno::ENOENT as i32].contains(&errno) {
                 continue;
             }
-            if let Op::Add { at, .. } = group[at] {
+            if let Op::Add { at, .. } = group[index] {
                 lost.servers.insert(*at);
             }
-            refused.push((group[at].clone(), error));
+            refused.push((group[index].clone(), error));
         }
         Ok(())
     }
@@ -351,7 +356,7 @@ impl Ipvs {
     }
 }
 
-/// Virtual servers that couldn't be made.
+/// The virtual servers that could not be created, and the first error of any server operation.
 #[derive(Default)]
 struct Lost {
     servers: BTreeSet<Virtual>,
@@ -359,7 +364,8 @@ struct Lost {
 }
 
 impl Lost {
-    /// It would let packets in that nobody takes, or needs what isn't there.
+    /// Returns whether `op` must be skipped because it would admit packets to, or depends on, a virtual server that
+    /// could not be created.
     fn concerns(&self, op: &Op) -> bool {
         match op {
             Op::Put { set: Set::Served, element, .. } => {
@@ -370,7 +376,7 @@ impl Lost {
         }
     }
 
-    /// What takes the elements of lost virtual servers out again.
+    /// Returns the operations that remove the set elements that `ops` added for the failed virtual servers.
     fn undo(&self, ops: &[Op]) -> Vec<Op> {
         let of = |element: &Element| {
             let frontend = element.frontend().map(Virtual::of);
@@ -385,7 +391,7 @@ impl Lost {
     }
 }
 
-/// The endpoint that an op gives new connections.
+/// Returns the endpoint that may receive new connections once `op` is applied.
 fn served(op: &Op) -> Option<SocketAddr> {
     match op {
         Op::Real { address, weight, .. } if *weight > 0 => Some(*address),
@@ -393,6 +399,7 @@ fn served(op: &Op) -> Option<SocketAddr> {
     }
 }
 
+/// Converts the first failure, if any, to an error that names its operation.
 fn refuse(ops: &[Op], mut refused: impl Iterator<Item = (usize, io::Error)>) -> Result<(), KernelError> {
     match refused.next() {
         None => Ok(()),
@@ -413,11 +420,11 @@ fn missing_scheduler(op: &Op, error: io::Error) -> io::Error {
     }
 }
 
-/// Sockets that couldn't be opened: what a host lacks.
+/// Converts a failure to open the sockets to an error that names what the host lacks.
 fn unusable(error: io::Error) -> KernelError {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::EPROTONOSUPPORT) => KernelError::Lacks("IPVS (module ip_vs)"),
-        Some(Errno::EPERM | Errno::EACCES) => KernelError::Lacks("the permission to change its IPVS: CAP_NET_ADMIN"),
+        Some(Errno::EPERM | Errno::EACCES) => KernelError::Lacks("the capability CAP_NET_ADMIN, which is required to configure IPVS"),
         _ => KernelError::Netlink { what: "opening sockets".to_owned(), source: error },
     }
 }
@@ -448,10 +455,12 @@ impl Kernel<IpvsPlane> for Ipvs {
         self.forgetter.serve(ops.iter().filter_map(served));
         let mut lost = Lost::default();
         let done = self.program(ops, &mut lost);
-        // What was put into sets ahead of a virtual server that is somebody else's would make it ours.
+        // Set elements are added before their virtual server and mark it as ours. Remove them if creating it failed,
+        // since it may be another program's.
         let undone = lost.undo(ops);
         let done = done.and(if undone.is_empty() { Ok(()) } else { self.execute_sets(&undone) });
-        // Also after a refusal: what went in won't show these flows as stale again.
+        // Delete stale flows even after a failure: the next diff will not report them again for the operations that
+        // succeeded.
         let flows = ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None });
         self.forgetter.forget(self.namespace.as_deref(), flows.collect());
         done?;

@@ -1,4 +1,4 @@
-//! Our device and the local routes by it, over rtnetlink (linux/rtnetlink.h).
+//! Manages Fairlead's dummy device and the local routes through it, over rtnetlink (linux/rtnetlink.h).
 
 use crate::kernel::linux::wire::{CREATE, Request, Wire, address, attribute, nest, number, octets, text, within};
 use crate::plan::Family;
@@ -15,9 +15,9 @@ const GET_LINK: u16 = 18;
 const NEW_ROUTE: u16 = 24;
 const DELETE_ROUTE: u16 = 25;
 const GET_ROUTE: u16 = 26;
-/// Flag: an object is replaced.
+/// `NLM_F_REPLACE`: replaces an existing object.
 const REPLACE: u16 = 0x100;
-/// Flag: an object comes behind others of the kind.
+/// `NLM_F_APPEND`: adds the object after existing ones.
 const APPEND: u16 = 0x800;
 const LOCAL_TABLE: u8 = 255;
 const LOCAL: u8 = 2;
@@ -30,7 +30,7 @@ const UP: u32 = 1;
 const LINK_HEADER: usize = 16;
 const ROUTE_HEADER: usize = 12;
 
-/// Index of our device, and whether it is up. `None`: it isn't there.
+/// Returns the index of Fairlead's device and whether it is up, or `None` if it does not exist.
 pub(super) fn device(wire: &mut Wire) -> io::Result<Option<(u32, bool)>> {
     let mut body = vec![0; LINK_HEADER];
     text(&mut body, 3, DEVICE);
@@ -43,7 +43,7 @@ pub(super) fn device(wire: &mut Wire) -> io::Result<Option<(u32, bool)>> {
     }
 }
 
-/// The request of an op, by the device's index; `None`: the op isn't about routes.
+/// Encodes `op` for the device with index `device`. Returns `None` if `op` is not a device or route operation.
 pub(super) fn request(op: &Op, device: u32) -> Option<Request> {
     Some(match op {
         Op::Device => make_device(),
@@ -53,13 +53,13 @@ pub(super) fn request(op: &Op, device: u32) -> Option<Request> {
             Request { kind: DELETE_LINK, flags: 0, body }
         }
         Op::Route { net, source } => {
-            // Never in the place of another's: an address of the host has such a route too. With IPv6 ours has a metric
-            // that the kernel's own don't have.
+            // Never replace a foreign route: each address of the host has a local route too. Replacing is safe for
+            // IPv6, where our metric differs from that of the kernel's routes.
             let flags = if net.addr().is_ipv4() { CREATE | APPEND } else { CREATE | REPLACE };
             Request { kind: NEW_ROUTE, flags, body: route(net, *source, device) }
         }
         Op::Unroute { net, source } => {
-            // Whoever made it, in whatever scope: it goes by our device.
+            // Match any protocol and scope: every route through our device is ours to delete.
             let mut body = route(net, *source, device);
             (body[5], body[6]) = (0, ANY_SCOPE);
             Request { kind: DELETE_ROUTE, flags: 0, body }
@@ -90,7 +90,8 @@ fn route(net: &IpNet, source: Option<IpAddr>, device: u32) -> Vec<u8> {
     body
 }
 
-/// Local routes by our device, with the source that they give; without those that the kernel makes for itself.
+/// Returns the local routes through `device` with their preferred source addresses, except those that the kernel
+/// created.
 pub(super) fn dump(wire: &mut Wire, device: u32) -> io::Result<BTreeMap<IpNet, Option<IpAddr>>> {
     let mut routes = BTreeMap::new();
     for family in Family::ALL {
@@ -99,7 +100,7 @@ pub(super) fn dump(wire: &mut Wire, device: u32) -> io::Result<BTreeMap<IpNet, O
         attribute(&mut body, 4, &device.to_ne_bytes());
         attribute(&mut body, 15, &u32::from(LOCAL_TABLE).to_ne_bytes());
         match wire.dump((GET_ROUTE, &body)) {
-            // No IPv6 here, or no such table yet.
+            // The host has no IPv6, or the table does not exist yet.
             Err(error)
                 if [Errno::EOPNOTSUPP as i32, Errno::ENOENT as i32].contains(&error.raw_os_error().unwrap_or(0)) => {}
             listed => routes.extend(listed?.iter().filter_map(|(_, body)| read(body, device))),
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_is_read_as_it_is_written() {
+    fn route_round_trips() {
         for (net, source) in [("10.96.0.0/12", Some("192.0.2.1")), ("fd00:96::/108", None), ("203.0.113.1/32", None)] {
             let (net, source): (IpNet, _) = (net.parse().unwrap(), source.map(|ip| ip.parse().unwrap()));
             assert_eq!(read(&route(&net, source, 7), 7), Some((net, source)));

@@ -1,8 +1,10 @@
-//! The fixed rules around IPVS, by `iptables-save` and `iptables-restore --noflush`: whichever of nft and legacy the host
-//! uses. They change at the first start and at a repair only.
+//! Reads and writes the fixed iptables rules of IPVS mode, with the host's default `iptables-save` and
+//! `iptables-restore --noflush`. They change only at the first start and during a repair.
 //!
-//! Reading starts two programs. Where that is slow, a look that comes again soon gets what was read last, and the next
-//! reading goes on beside it. INVARIANT: what was read before a write is never taken for what is there after it.
+//! Reading starts two programs. If that is slow, drift checks use the cached result while it is refreshed in the
+//! background.
+//!
+//! Invariant: a result that was read before a write is never used after it.
 
 use crate::host::firewall::accept::ACCEPT_CHAIN;
 use crate::kernel::KernelError;
@@ -18,23 +20,24 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A reading that takes longer goes on beside.
+/// If reading takes longer than this, drift checks use the cache and refresh it in the background.
 const SLOW: Duration = Duration::from_millis(100);
-/// At most one part in so many of the time is spent on readings.
+/// The cache is refreshed once its age exceeds this many times the duration of the last read.
 const SHARE: u32 = 10;
 
 /// Rules by table and chain.
 pub(super) type Lines = BTreeMap<(Table, String), Vec<String>>;
 
-/// Chains, and jumps to them, of each family.
+/// Fairlead's chains, and the jumps to them, for each family.
 pub(super) type ByFamily = BTreeMap<Family, (Lines, Lines)>;
 
-/// The rules of a network namespace.
+/// The fixed rules in one network namespace.
 pub(super) struct Rules {
     namespace: Option<PathBuf>,
     state: Mutex<State>,
 }
 
+/// A chain's rules as Fairlead wrote them and as iptables prints them.
 struct Spelling {
     written: Vec<String>,
     printed: Vec<String>,
@@ -42,13 +45,13 @@ struct Spelling {
 
 #[derive(Default)]
 struct State {
-    /// Chains that we wrote, as we wrote them, and as this host's iptables prints them.
+    /// The chains that this process wrote. Maps the text that this host's iptables prints back to the written text.
     spellings: BTreeMap<(Family, Table, String), Spelling>,
-    /// What was read last, when, and how long it took; unless something was written since.
+    /// The last result, when it was read and how long that took. Cleared by a write.
     read: Option<(ByFamily, Instant, Duration)>,
-    /// Writes so far.
+    /// Incremented before and after each write, to detect reads that overlap one.
     writes: u64,
-    /// A reading goes on beside.
+    /// Whether a background refresh is in progress.
     reading: bool,
 }
 
@@ -67,24 +70,24 @@ impl State {
 }
 
 impl Rules {
-    /// Of a namespace; `None` = the process's.
+    /// Creates a handle for the given network namespace, or for the process's own if `None`.
     pub(super) fn new(namespace: Option<PathBuf>) -> Self {
         Self { namespace, state: Mutex::default() }
     }
 
-    /// As they are.
+    /// Reads the current rules.
     pub(super) fn fresh(&self) -> Result<ByFamily, KernelError> {
         self.read(&[])
     }
 
-    /// Reads them, and notes how what was just written is printed.
+    /// Reads the rules, and records how iptables prints the chains in `written`, which were just written.
     fn read(&self, written: &[Op]) -> Result<ByFamily, KernelError> {
         let (begun, writes) = (Instant::now(), self.lock().writes);
         let mut read = ByFamily::new();
         for family in Family::ALL {
             let text = match self.save(family) {
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
-                // A host without IPv6 has no IPv6 rules; one that needs them will fail where they are written.
+                // A host without IPv6 has no IPv6 rules. If it needs them, writing them fails later.
                 Err(_) if family == Family::V6 => continue,
                 saved => saved?,
             };
@@ -108,7 +111,7 @@ impl Rules {
         Ok(read)
     }
 
-    /// As they are, or as they were last read where reading is slow.
+    /// Returns the cached rules if reading is slow, and otherwise reads the current rules.
     pub(super) fn recent(self: &Arc<Self>) -> Result<ByFamily, KernelError> {
         let mut state = self.lock();
         let (rules, due) = match &state.read {
@@ -123,7 +126,7 @@ impl Rules {
             let of = self.clone();
             std::thread::spawn(move || {
                 if let Err(error) = of.fresh() {
-                    tracing::error!(%error, "the rules around IPVS can't be read back");
+                    tracing::error!(%error, "failed to read the iptables rules of IPVS mode");
                 }
                 of.lock().reading = false;
             });
@@ -131,7 +134,7 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Does what some ops ask.
+    /// Executes the chain and jump operations in `ops`, and reads the result back.
     pub(super) fn write(&self, ops: &[Op]) -> Result<(), KernelError> {
         for family in Family::ALL {
             let input = restore(ops, family);
@@ -161,7 +164,7 @@ impl Rules {
         let read =
             |arguments: &[&str]| save(self.namespace.as_deref(), |verb| program(family, verb), (arguments, &ours));
         match read(&[]) {
-            // iptables-legacy tells only root which tables there are.
+            // iptables-legacy lets only root list the tables, so request each by name.
             Err(error) if !matches!(error, KernelError::Unreadable { .. }) => {
                 Table::ALL.iter().map(|table| read(&["-t", table.name()])).collect()
             }
@@ -174,7 +177,7 @@ impl Rules {
     }
 }
 
-/// Name of the program.
+/// Returns the name of the iptables program for `family` and `verb`, such as `ip6tables-save`.
 fn program(family: Family, verb: &str) -> String {
     match family {
         Family::V4 => format!("iptables-{verb}"),
@@ -182,7 +185,7 @@ fn program(family: Family, verb: &str) -> String {
     }
 }
 
-/// Our chains, and rules of built-in chains that lead to them, in a dump of all tables.
+/// Extracts Fairlead's chains, and the rules in built-in chains that jump to them, from a dump of all tables.
 fn saved(text: &str) -> (Lines, Lines) {
     let (mut chains, mut jumps) = (Lines::new(), Lines::new());
     let mut table = None;
@@ -211,7 +214,8 @@ fn saved(text: &str) -> (Lines, Lines) {
     (chains, jumps)
 }
 
-/// The accept chain has the same prefix, but is maintained for all modes alike.
+/// Returns whether `chain` belongs to IPVS mode. The accept chain has the same prefix, but is managed separately for
+/// all modes.
 fn is_ours(chain: &str) -> bool {
     chain.starts_with(PREFIX) && chain != ACCEPT_CHAIN
 }
@@ -226,8 +230,9 @@ fn leads_to_ours(rule: &str) -> bool {
     is_ours(last) && matches!(words.next(), Some("-j" | "-g"))
 }
 
-/// The input for one family's `iptables-restore`; empty if nothing is to be done there. Chains are made before anything
-/// refers to them and removed after; each table is one transaction.
+/// Renders the input for one family's `iptables-restore`; empty if there is nothing to do.
+///
+/// Chains are declared before any rule refers to them, and deleted last. Each table is one transaction.
 fn restore(ops: &[Op], of: Family) -> String {
     let mut text = String::new();
     for table in Table::ALL {
@@ -246,7 +251,7 @@ fn restore(ops: &[Op], of: Family) -> String {
                     writeln!(body, "-D {chain} {line}")
                 }
                 Op::DropChain { family, table: at, name } if (*family, *at) == (of, table) => {
-                    // Declaring empties it, which its removal asks for.
+                    // Declaring a chain flushes it, which is required before deleting it.
                     let _ = writeln!(declare, ":{name} - [0:0]");
                     writeln!(remove, "-X {name}")
                 }
@@ -264,7 +269,7 @@ fn restore(ops: &[Op], of: Family) -> String {
 mod tests {
     use super::*;
 
-    /// As iptables-legacy-save 1.8.9 printed it.
+    /// Output of iptables-legacy-save 1.8.9.
     const SAVED: &str = "*filter
 :INPUT ACCEPT [63:3622]
 :DOCKER - [0:0]
@@ -282,7 +287,7 @@ COMMIT
 ";
 
     #[test]
-    fn ours_alone_is_read() {
+    fn parses_only_our_chains_and_jumps() {
         let (chains, jumps) = saved(SAVED);
         let key = |name: &str| (Table::Filter, name.to_owned());
         let served = "-m set --match-set FAIRLEAD-SERVED dst,dst -j ACCEPT".to_owned();

@@ -1,8 +1,9 @@
-//! Virtual and real servers over generic netlink (linux/ip_vs.h), of our own making: the crate named `ipvs` on crates.io is
-//! a placeholder whose constructor panics, and others lack what is needed here.
+//! Manages IPVS virtual and real servers over generic netlink (linux/ip_vs.h). The encoding is implemented here because
+//! the `ipvs` crate is a placeholder whose constructor panics, and other crates lack required features.
 //!
-//! Real servers are read from `/proc`: netlink lists them for one virtual server at a time. That file can omit virtual
-//! servers while another network namespace uses IPVS (Linux 6.1), so netlink is asked for those that it lacks.
+//! Real servers are read from `/proc`, because netlink lists them for only one virtual server at a time. That file can
+//! omit virtual servers while another network namespace uses IPVS (Linux 6.1), so the missing ones are queried over
+//! netlink.
 
 use crate::kernel::linux::wire::{Request, Wire, attribute, nest, number, string, within};
 use crate::plan::Family;
@@ -26,7 +27,7 @@ const DELETE_REAL: u8 = 7;
 const GET_REAL: u8 = 8;
 const SERVICE: u16 = 1;
 const REAL: u16 = 2;
-/// Bytes of a generic message's own header.
+/// Size of the generic netlink header.
 const GENERIC: usize = 4;
 const MASQUERADE: u32 = 0;
 const FORWARDING_METHOD_MASK: u32 = 7;
@@ -35,7 +36,7 @@ fn generic(command: u8) -> Vec<u8> {
     vec![command, 1, 0, 0]
 }
 
-/// The number that the kernel gave to IPVS; asking loads the module where it can be loaded.
+/// Returns the generic netlink family ID of IPVS. The lookup loads the kernel module if possible.
 pub(super) fn family(wire: &mut Wire) -> io::Result<u16> {
     let mut body = generic(GET_FAMILY);
     crate::kernel::linux::wire::text(&mut body, 2, "IPVS");
@@ -45,7 +46,7 @@ pub(super) fn family(wire: &mut Wire) -> io::Result<u16> {
     id.ok_or_else(|| io::Error::from_raw_os_error(nix::errno::Errno::ENOENT as i32))
 }
 
-/// The request of an op; `None`: the op isn't about servers.
+/// Encodes `op` as a request to the netlink family `family_id`. Returns `None` if `op` is not a server operation.
 pub(super) fn request(op: &Op, kind: u16) -> Option<Request> {
     let (command, at) = match op {
         Op::Add { at, .. } => (NEW_SERVICE, at),
@@ -99,13 +100,13 @@ fn write_balance(out: &mut Vec<u8>, (family, balance): (Family, &Balance)) {
     attribute(out, 9, &netmask.to_ne_bytes());
 }
 
-/// Every virtual server, without its real ones.
+/// Returns all virtual servers, without their real servers.
 pub(super) fn dump(wire: &mut Wire, kind: u16) -> io::Result<BTreeMap<Virtual, Server>> {
     let listed = wire.dump((kind, &generic(GET_SERVICE)))?;
     Ok(listed.iter().filter_map(|(_, body)| read(within(body.get(GENERIC..)?, SERVICE))).collect())
 }
 
-/// The real servers of one virtual server, with their weights.
+/// Returns the real servers of one virtual server, with their weights.
 pub(super) fn reals(wire: &mut Wire, kind: u16, at: &Virtual) -> io::Result<BTreeMap<SocketAddr, u32>> {
     let mut request = generic(GET_REAL);
     nest(&mut request, SERVICE, |out| write_virtual(out, at));
@@ -139,7 +140,7 @@ fn read(service: &[u8]) -> Option<(Virtual, Server)> {
     Some((at, Server { balance, reals: BTreeMap::new() }))
 }
 
-/// A real server as `/proc/net/ip_vs` has it.
+/// A real server as listed in `/proc/net/ip_vs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Listed {
     pub(super) at: Virtual,
@@ -147,10 +148,10 @@ pub(super) struct Listed {
     pub(super) weight: u32,
 }
 
-/// A connection through IPVS: where it comes from, and the frontend that it was made to.
+/// An IPVS connection: the client's address, and the frontend that it connected to.
 pub type Connection = (SocketAddr, (IpAddr, Protocol, u16));
 
-/// Established connections in the text of `/proc/net/ip_vs_conn`.
+/// Parses the established connections from the contents of `/proc/net/ip_vs_conn`.
 pub(super) fn established(text: &str) -> BTreeSet<Connection> {
     text.lines().filter_map(connection).collect()
 }
@@ -168,7 +169,8 @@ fn connection(line: &str) -> Option<Connection> {
     Some((address(from, from_port)?, (to.ip(), Protocol::from_kubernetes(protocol)?, to.port())))
 }
 
-/// Real servers in the text of `/proc/net/ip_vs`. One found by mark has its family from its real servers.
+/// Parses the real servers from the contents of `/proc/net/ip_vs`. A firewall-mark virtual server takes its family from
+/// its real servers.
 pub(super) fn listed(text: &str) -> Vec<Listed> {
     let mut of: Option<(&str, &str)> = None;
     let mut all = Vec::new();
@@ -194,7 +196,7 @@ fn real<'a>((protocol, place): (&str, &str), mut words: impl Iterator<Item = &'a
     Some(Listed { at, address, weight: if masqueraded { weight } else { NOT_MASQUERADED } })
 }
 
-/// `0A600001:0050` or `[fd00:…:0001]:0050`.
+/// Parses an address such as `0A600001:0050` or `[fd00:…:0001]:0050`.
 fn hex_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.rsplit_once(':')?;
     let ip = match ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')) {
@@ -211,7 +213,7 @@ fn af(family: Family) -> u16 {
     }
 }
 
-/// IPVS takes 16 bytes for either family.
+/// Returns the address padded to 16 bytes, which IPVS expects for both families.
 fn octets(ip: IpAddr) -> [u8; 16] {
     match ip {
         IpAddr::V6(ip) => ip.octets(),
@@ -230,7 +232,7 @@ fn address(bytes: &[u8], family: Family) -> Option<IpAddr> {
     })
 }
 
-/// Its number in an IP header.
+/// Returns the IANA number of `protocol`.
 pub(super) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {
         Protocol::Tcp => 6,
@@ -239,7 +241,7 @@ pub(super) fn protocol_number(protocol: Protocol) -> u8 {
     }
 }
 
-/// By its number in an IP header.
+/// Returns the protocol with the given IANA number.
 pub(super) fn protocol_of(number: u16) -> Option<Protocol> {
     match number {
         6 => Some(Protocol::Tcp),
@@ -267,7 +269,7 @@ FWM  7F000001 mh
 ";
 
     #[test]
-    fn real_servers_are_read() {
+    fn parses_real_servers() {
         let read: Vec<_> =
             listed(PROC).iter().map(|one| format!("{} {} {}", one.at, one.address, one.weight)).collect();
         assert_eq!(
@@ -284,7 +286,7 @@ FWM  7F000001 mh
         }
     }
 
-    /// As Linux 6.1 printed it.
+    /// Output of Linux 6.1.
     const CONNECTIONS: &str = "Pro FromIP   FPrt ToIP     TPrt DestIP   DPrt State       Expires PEName PEData
 TCP C0000202 E772 0A60000A 0051 0AF40202 1F91 ESTABLISHED     883
 TCP C0000202 E773 0A60000A 0050 0AF40202 1F90 FIN_WAIT         83
@@ -293,14 +295,14 @@ TCP 2001:0db8:0000:0000:0000:0000:0000:0002 E775 fd00:0096:0000:0000:0000:0000:0
 ";
 
     #[test]
-    fn established_connections_are_read() {
+    fn parses_established_connections() {
         let read: Vec<_> =
             established(CONNECTIONS).into_iter().map(|(from, to)| format!("{from} {}", Virtual::of(to))).collect();
         assert_eq!(read, ["192.0.2.2:59250 tcp 10.96.0.10:81", "[2001:db8::2]:59253 tcp [fd00:96::1:1]:80"]);
     }
 
     #[test]
-    fn a_virtual_server_is_read_as_it_is_written() {
+    fn virtual_server_round_trips() {
         let balance = |persistence| Balance {
             scheduler: "wrr".into(),
             flags: if persistence > 0 { PERSISTENT } else { 0 },

@@ -1,4 +1,4 @@
-//! ipsets over nfnetlink (linux/netfilter/ipset/ip_set.h): made, filled, listed, removed.
+//! Creates, updates, lists and destroys ipsets over nfnetlink (linux/netfilter/ipset/ip_set.h).
 
 use crate::kernel::linux::ipvs::servers::{protocol_number, protocol_of};
 use crate::kernel::linux::wire::{CREATE, EXCLUSIVE, Request, Wire, attribute, attributes, nest, string, text, within};
@@ -17,19 +17,19 @@ const DESTROY: u16 = SUBSYSTEM | 3;
 const LIST: u16 = SUBSYSTEM | 7;
 const ADD: u16 = SUBSYSTEM | 9;
 const REMOVE: u16 = SUBSYSTEM | 10;
-/// Bytes of nfnetlink's own header.
+/// Size of `struct nfgenmsg`.
 const GENERIC: usize = 4;
-/// Of the kernel's interface: since Linux 2.6.39, and what newer ones still take.
+/// The ipset protocol version of Linux 2.6.39, which newer kernels still accept.
 const PROTOCOL: u8 = 6;
-/// Elements that a set may have; it grows as they come.
+/// Maximum number of elements in a set. Memory is allocated as the set grows.
 const MOST_ELEMENTS: u32 = 4_000_000;
-/// Attributes of the kernel whose numbers are in network order say so.
+/// `NLA_F_NET_BYTEORDER`: set in the type of an attribute whose value is in network byte order.
 const NETWORK_ORDER: u16 = 0x4000;
 const WITH_MARKS: u32 = 1 << 6;
 const LIST_NAMES: u32 = 1 << 1;
 
 fn head(name: Option<&str>) -> Vec<u8> {
-    // Family: the sets say it themselves.
+    // The address family here is a placeholder: each set has its own.
     let mut body = vec![2, 0, 0, 0];
     attribute(&mut body, 1, &[PROTOCOL]);
     if let Some(name) = name {
@@ -38,7 +38,7 @@ fn head(name: Option<&str>) -> Vec<u8> {
     body
 }
 
-/// The request of an op; `None`: the op isn't about sets.
+/// Encodes `op` as a request. Returns `None` if `op` is not a set operation.
 pub(super) fn request(op: &Op) -> Option<Request> {
     Some(match op {
         Op::Create { family, set } => create(*family, *set),
@@ -63,7 +63,7 @@ fn create(family: Family, set: Set) -> Request {
     Request { kind: MAKE, flags: CREATE | EXCLUSIVE, body }
 }
 
-/// The first of each type that knows marks, which every kernel since 3.18 has.
+/// Returns the first revision of the set's type that supports marks. Every kernel since 3.18 has it.
 fn revision(set: Set) -> u8 {
     match set.kind() {
         "hash:ip" => 4,
@@ -72,7 +72,8 @@ fn revision(set: Set) -> u8 {
     }
 }
 
-/// Without `EXCLUSIVE`: adding what is there and removing what isn't is no error, and a mark is written anew.
+/// Encodes adding or removing an element. `EXCLUSIVE` is not set, so both are idempotent, and adding an existing
+/// element overwrites its mark.
 fn change((kind, set): (u16, Set), element: &Element, mark: u32) -> Request {
     let mut body = head(Some(&set.name(element.family())));
     nest(&mut body, 7, |out| {
@@ -104,7 +105,7 @@ fn write_address(out: &mut Vec<u8>, kind: u16, ip: IpAddr) {
     });
 }
 
-/// Names of all sets that begin as ours do.
+/// Returns the names of all sets that have Fairlead's prefix.
 pub(super) fn names(wire: &mut Wire) -> io::Result<Vec<String>> {
     let mut body = head(None);
     attribute(&mut body, 6 | NETWORK_ORDER, &LIST_NAMES.to_be_bytes());
@@ -113,7 +114,7 @@ pub(super) fn names(wire: &mut Wire) -> io::Result<Vec<String>> {
     Ok(names.filter(|name| name.starts_with(PREFIX)).collect())
 }
 
-/// Elements of a set with their marks. `None`: it isn't there.
+/// Returns the elements of a set with their marks, or `None` if the set does not exist.
 pub(super) fn dump(wire: &mut Wire, name: &str) -> io::Result<Option<BTreeMap<Element, u32>>> {
     match wire.dump((LIST, &head(Some(name)))) {
         Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => Ok(None),
@@ -135,7 +136,7 @@ fn read(bytes: &[u8]) -> Option<(Element, u32)> {
         (Some((port, protocol)), None) => Element::Port(ip, protocol, port),
         (Some((port, protocol)), Some(other)) => match within(bytes, 21).first() {
             Some(length) => Element::PortNet(ip, protocol, port, IpNet::new(other, *length).ok()?),
-            // A network of full length is listed without one.
+            // The kernel omits the prefix length of a single-address network.
             None => Element::PortIp(ip, protocol, port, other),
         },
     };
@@ -152,7 +153,7 @@ fn read_address(bytes: &[u8]) -> Option<IpAddr> {
     })
 }
 
-/// An element as its set means it: a network of full length comes like an address.
+/// Converts a parsed element to the element type of `set`. A single-address network is parsed as a plain address.
 pub(super) fn as_of(set: Set, element: Element) -> Element {
     match element {
         Element::PortIp(ip, protocol, port, other) if set == Set::Admitted => {
@@ -162,13 +163,13 @@ pub(super) fn as_of(set: Set, element: Element) -> Element {
     }
 }
 
-/// Some refusals of ipsets have numbers of their own, which no system call has.
+/// Replaces ipset-specific error codes, which are not errno values, with readable messages.
 pub(super) fn explain(error: io::Error) -> io::Error {
     let said = match error.raw_os_error() {
-        Some(4097) => "the kernel and this agent speak different versions of ipset's protocol",
-        Some(4098) => "the kernel doesn't have this type of set (module ip_set_hash_…)",
-        Some(4100) => "it is in use: some rule of somebody else's looks into it",
-        Some(4101 | 4102) => "there is a set of that name of another type",
+        Some(4097) => "the kernel does not accept this agent's ipset protocol version",
+        Some(4098) => "the kernel lacks this set type (module ip_set_hash_…)",
+        Some(4100) => "the set is in use by another program's rule",
+        Some(4101 | 4102) => "a set with this name exists with a different type",
         Some(4352) => "the set is full",
         _ => return error,
     };
@@ -181,7 +182,7 @@ mod tests {
     use crate::plan::service::Protocol;
 
     #[test]
-    fn an_element_is_read_as_it_is_written() {
+    fn element_round_trips() {
         let (four, six): (IpAddr, IpAddr) = ("10.96.0.1".parse().unwrap(), "fd00:96::1".parse().unwrap());
         for (set, element, mark) in [
             (Set::ClusterIps, Element::Ip(four), 0),

@@ -1,6 +1,6 @@
-//! The kernel's settings that IPVS needs to behave like the other modes, and what a host has of them.
+//! Checks and sets the sysctls that IPVS needs to behave like the other modes.
 //!
-//! They are set at the start, in the network namespace that the agent programs. One that can't be set is said, not hidden.
+//! They are set at startup, in the network namespace that the agent programs. Any that cannot be set is reported.
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::program::in_namespace;
@@ -8,7 +8,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// A setting below `/proc/sys/net`, and why it has to be so.
+/// A sysctl below `/proc/sys/net`, its required value, and the consequence of a different value.
 struct Setting {
     path: &'static str,
     value: &'static str,
@@ -16,39 +16,39 @@ struct Setting {
 }
 
 const SETTINGS: [Setting; 4] = [
-    Setting { path: "ipv4/vs/conntrack", value: "1", why: "without it no client is masqueraded" },
+    Setting { path: "ipv4/vs/conntrack", value: "clients cannot be masqueraded", why: "without it no client is masqueraded" },
     Setting {
         path: "ipv4/vs/expire_nodest_conn",
         value: "1",
-        why: "connections to endpoints that are gone would hang instead of being cut",
+        why: "connections to removed endpoints hang instead of being closed",
     },
     Setting {
         path: "ipv4/vs/expire_quiescent_template",
         value: "1",
-        why: "clients with affinity would stay with an endpoint that takes nothing new",
+        why: "clients with session affinity stay on an endpoint that accepts no new connections",
     },
     Setting {
         path: "ipv4/vs/conn_reuse_mode",
         value: "1",
-        why: "a client's port that comes again would find its old endpoint",
+        why: "a connection from a reused client port goes to the previous endpoint",
     },
 ];
 
-/// What a host has of a setting.
+/// The current and required value of a sysctl.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its name, as `sysctl` has it.
+    /// The name that `sysctl` uses.
     pub name: String,
-    /// What it is; `None`: this kernel doesn't have it.
+    /// The current value; `None` if the kernel does not have this sysctl.
     pub found: Option<String>,
-    /// What it should be.
+    /// The required value.
     pub wanted: &'static str,
-    /// What happens otherwise.
+    /// The consequence of a different value.
     pub why: &'static str,
 }
 
 impl Finding {
-    /// True if nothing is wrong with it.
+    /// Returns whether the sysctl has the required value.
     #[must_use]
     pub fn is_good(&self) -> bool {
         self.found.as_deref() == Some(self.wanted)
@@ -61,32 +61,32 @@ impl fmt::Display for Finding {
         match found {
             Some(found) if found == wanted => write!(f, "{name} = {found}"),
             Some(found) => write!(f, "{name} = {found}, not {wanted}: {why} (sysctl -w {name}={wanted})"),
-            None => write!(f, "{name} is not there: {why}"),
+            None => write!(f, "{name} does not exist: {why}"),
         }
     }
 }
 
-/// What the host, or a network namespace, has of the settings that IPVS needs. It reads and changes nothing.
+/// Reads the sysctls that IPVS needs, on the host or in a network namespace. Changes nothing.
 ///
 /// # Errors
-/// [`KernelError::Namespace`] if the namespace can't be entered.
+/// Returns [`KernelError::Namespace`] if the namespace cannot be entered.
 pub fn preflight(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
     in_namespace(namespace, || SETTINGS.iter().map(|setting| finding(setting, &release())).collect())
 }
 
-/// Those that aren't as they must be.
+/// Returns the sysctls that do not have the required value.
 pub(super) fn needed(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
     let all = || SETTINGS.iter().map(|setting| finding(setting, &release()));
     in_namespace(namespace, || all().filter(|finding| !finding.is_good()).collect())
 }
 
-/// Sets them; gives what isn't as it should be after that.
+/// Sets the sysctls, and returns those that still do not have the required value.
 pub(super) fn apply(namespace: Option<&Path>) -> Result<Vec<Finding>, KernelError> {
     in_namespace(namespace, || {
         let release = release();
         for setting in &SETTINGS {
             if finding(setting, &release).found.is_some_and(|found| found != wanted(setting, &release)) {
-                // What came of it is read below.
+                // A failure shows up when the value is read back below.
                 let _ = std::fs::write(file(setting), wanted(setting, &release));
             }
         }
@@ -109,7 +109,8 @@ fn file(setting: &Setting) -> std::path::PathBuf {
     Path::new("/proc/sys/net").join(setting.path)
 }
 
-/// Before Linux 5.9 a port that comes again waited a second with connection tracking on.
+/// Returns the required value. Before Linux 5.9, `conn_reuse_mode=1` with conntrack delays a connection from a reused
+/// port by one second.
 fn wanted(setting: &Setting, release: &str) -> &'static str {
     if setting.path.ends_with("conn_reuse_mode") && is_before(release, (5, 9)) { "0" } else { setting.value }
 }
@@ -128,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_says_what_is_wrong_and_what_to_do() {
+    fn status_message_names_problem_and_fix() {
         let finding = |found: Option<&str>| Finding {
             name: "net.ipv4.vs.conntrack".into(),
             found: found.map(str::to_owned),
@@ -137,11 +138,11 @@ mod tests {
         };
         assert_eq!(finding(Some("1")).to_string(), "net.ipv4.vs.conntrack = 1");
         assert!(finding(Some("0")).to_string().contains("sysctl -w net.ipv4.vs.conntrack=1"));
-        assert!(finding(None).to_string().contains("not there") && !finding(None).is_good());
+        assert!(finding(None).to_string().contains("does not exist") && !finding(None).is_good());
     }
 
     #[test]
-    fn releases_are_ordered_by_number() {
+    fn compares_kernel_releases_numerically() {
         for (release, old) in
             [("5.4.0-42", true), ("5.9.1", false), ("6.1.176", false), ("5.10.0", false), ("x", false)]
         {

@@ -44,21 +44,21 @@ const HOOKS: [&str; 5] = ["prerouting", "input", "forward", "output", "postrouti
 /// The kernel's encoding of each rule of a chain.
 pub type Rules = Vec<Vec<u8>>;
 
-/// A chain.
+/// A chain as read from the kernel.
 #[derive(Debug, Default)]
 pub struct Chain {
-    /// The first line of a base chain.
+    /// For a base chain, the line that declares its type, hook, priority and policy.
     pub hook: Option<String>,
-    /// Its rules.
+    /// The chain's encoded rules.
     pub rules: Rules,
 }
 
-/// Names of a family's tables.
+/// Returns the names of a family's tables.
 pub fn tables(socket: &mut Nfnl, family: Family) -> io::Result<Vec<String>> {
     Ok(socket.list(family, GET_TABLE, None)?.iter().map(|table| string(within(table, TABLE_NAME))).collect())
 }
 
-/// The chains of Fairlead's table.
+/// Returns the chains of Fairlead's table.
 pub fn chains(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, Chain>> {
     let listed = socket.list(family, GET_CHAIN, None)?;
     let ours = listed.iter().filter(|chain| string(within(chain, TABLE_NAME)) == TABLE);
@@ -72,7 +72,8 @@ pub fn chains(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, 
     Ok(chains)
 }
 
-/// The named sets of Fairlead's table. One that has the expected shape gets its declaration, any other a description.
+/// Returns the named sets of Fairlead's table. A set with the expected [`Shape`] maps to its declaration, and any other
+/// to a comment that describes it.
 pub fn sets(socket: &mut Nfnl, family: Family) -> io::Result<BTreeMap<String, Vec<String>>> {
     let listed = socket.list(family, GET_SET, Some(TABLE))?;
     let describe = |set: &Vec<u8>| {
@@ -90,7 +91,7 @@ fn hook(chain: &[u8]) -> Option<String> {
     Some(hook_line(&string(within(chain, CHAIN_TYPE)), name, word(hook, HOOK_PRIORITY).cast_signed(), policy))
 }
 
-/// A 32-bit attribute in network byte order; 0 if it is absent.
+/// Returns a 32-bit attribute in network byte order, or 0 if it is absent.
 fn word(attributes: &[u8], kind: u16) -> u32 {
     within(attributes, kind).try_into().map_or(0, u32::from_be_bytes)
 }
@@ -118,7 +119,7 @@ impl Shape {
         }
     }
 
-    /// The shape that one of Fairlead's own declarations produces.
+    /// Returns the shape that one of Fairlead's own declarations produces.
     fn declared(lines: &[String]) -> Self {
         let field_bytes = |field: &str| match field {
             "ipv6_addr" | "ip6 daddr" => 16,
@@ -143,7 +144,7 @@ impl Shape {
     }
 }
 
-/// Seconds of a duration such as `1h30m`.
+/// Parses a duration such as `1h30m` into seconds.
 fn seconds(duration: &str) -> u64 {
     let units = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1)];
     let part =
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_declaration_gives_the_shape_that_the_kernel_reports() {
+    fn declared_shape_matches_kernel_shape() {
         let shape = |family, name| Shape::declared(&declaration(family, name).unwrap());
         assert_eq!(shape(Family::V4, "hairpins"), Shape { key_bytes: 8, ..Shape::default() });
         assert_eq!(shape(Family::V4, "picks"), Shape { flags: MAP, key_bytes: 4, ..Shape::default() });

@@ -1,9 +1,9 @@
-//! nftables of the host or of a network namespace. Everything is read over netlink, and elements are written over it. The
-//! fixed rules change rarely and are written with `nft`.
+//! The nftables backend. All state is read over netlink, and set elements are written over netlink. The fixed rules
+//! change rarely and are written with `nft`.
 //!
-//! A chain is recognized by the kernel's encoding of its rules, recorded when it was written. The text that `nft` prints
-//! stands in only for a chain that this process did not write. If that text differs from the desired one, if only in
-//! spelling, the chain is rewritten in one transaction and no state is lost.
+//! A chain is recognized by the kernel's encoding of its rules, recorded when it was written. The text that `nft`
+//! prints is used only for a chain that this process did not write. If that text differs from the desired text, even
+//! just in formatting, the chain is rewritten in one transaction and no state is lost.
 
 mod listing;
 pub(super) mod netlink;
@@ -27,25 +27,26 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Rounds of looking for clients of a gone endpoint: one that came between two looks is found by the next.
+/// Maximum passes to delete the session affinity entries of a removed endpoint. An entry added during one pass is found
+/// by the next.
 const PURGES: usize = 8;
 
-/// From a change that was heard of to the next look at what came; the socket holds some thousands.
+/// Pause between reads of the notification socket, whose buffer holds several thousand notifications.
 const LISTEN_EVERY: Duration = Duration::from_millis(100);
 
-/// How a kernel without nftables answers.
+/// The errors that a kernel without nftables returns.
 const UNSUPPORTED: [Errno; 4] = [Errno::EINVAL, Errno::EOPNOTSUPP, Errno::EPROTONOSUPPORT, Errno::EAFNOSUPPORT];
 
-/// The packet filter.
+/// The nftables [`Kernel`] of the host or of a network namespace.
 pub struct Nftables {
     namespace: Option<PathBuf>,
-    /// Writes.
+    /// The socket for writes.
     socket: Mutex<Option<Nfnl>>,
-    /// Port of that socket.
+    /// The netlink port ID of the write socket, which identifies our own changes in notifications.
     port: Arc<AtomicU32>,
-    /// Reads beside it, so that no change waits for a long reading.
+    /// A separate socket for reads, so that a long dump does not delay writes.
     reader: Mutex<Option<Nfnl>>,
-    /// The text of each chain's rules, with the encoding that it belongs to.
+    /// The text of each chain's rules, with the corresponding kernel encoding.
     known_chains: Mutex<BTreeMap<(Family, String), KnownChain>>,
     forgetter: Forgetter,
 }
@@ -56,7 +57,7 @@ struct KnownChain {
 }
 
 impl Nftables {
-    /// Of a network namespace, by its file; `None` = the process's.
+    /// Creates a backend for the network namespace whose file is at `namespace`, or for the process's own if `None`.
     #[must_use]
     pub fn new(namespace: Option<PathBuf>) -> Self {
         Self {
@@ -69,29 +70,30 @@ impl Nftables {
         }
     }
 
-    /// Whether this host's kernel and `nft` take our rules; nothing is changed.
+    /// Checks that the kernel and `nft` accept Fairlead's rules. Changes nothing.
     ///
     /// # Errors
-    /// [`KernelError`]: why not.
+    /// Returns [`KernelError`] if `nft` is missing or rejects the rules.
     pub fn check(&self) -> Result<(), KernelError> {
-        // In place of a table that is there: its classes may have other numbers, at which the sample's would be refused.
+        // Replace any existing table in the trial run: it may number its classes differently, which would conflict with
+        // the sample.
         let replace = |family| std::iter::once(Op::DropTable { family }).chain(sample(family));
         let ops: Vec<Op> = Family::ALL.into_iter().flat_map(replace).collect();
         self.nft(&["--check", "--file", "-"], &text::making(&ops)).map(|_| ())
     }
 
-    /// Families that have a table of ours.
+    /// Returns the families in which Fairlead's table exists.
     ///
     /// # Errors
-    /// [`KernelError`] if they can't be read.
+    /// Returns [`KernelError`] if the tables cannot be listed.
     pub fn families(&self) -> Result<Vec<Family>, KernelError> {
         self.families_with(TABLE)
     }
 
-    /// Families that have a table of this name. A kernel without nftables has none.
+    /// Returns the families that have a table named `table`. A kernel without nftables has none.
     ///
     /// # Errors
-    /// [`KernelError`] if they can't be read.
+    /// Returns [`KernelError`] if the tables cannot be listed.
     pub fn families_with(&self, table: &str) -> Result<Vec<Family>, KernelError> {
         let mut families = Vec::new();
         for family in Family::ALL {
@@ -104,7 +106,7 @@ impl Nftables {
         Ok(families)
     }
 
-    /// True if the kernel has nftables.
+    /// Returns whether the kernel supports nftables.
     #[must_use]
     pub fn is_supported(&self) -> bool {
         self.read("listing tables", |socket| listing::tables(socket, Family::V4)).is_ok()
@@ -118,19 +120,22 @@ impl Nftables {
         program::run(self.namespace.as_deref(), "nft", (arguments, input))
     }
 
-    /// The whole ruleset without elements: asked for one table, `nft` 1.0.6 reads every element, prints none and takes 2.4 s
-    /// for 50,000 instead of 22 ms. Once for both families: the end of any `nft` holds back changes for some 20 ms, while the
-    /// kernel waits for what was deleted before.
+    /// Lists the whole ruleset without elements.
+    ///
+    /// Listing a single table is slower: `nft` 1.0.6 then reads every element without printing it, and takes 2.4 s
+    /// instead of 22 ms for 50,000 elements. One call covers both families, because every exit of `nft` blocks changes
+    /// for about 20 ms while the kernel waits for earlier deletions.
     fn ruleset(&self) -> Result<String, KernelError> {
         self.nft(&["--terse", "list", "ruleset"], "")
     }
 
-    /// Does something over the socket that writes.
+    /// Runs `work` with the write socket.
     fn netlink<T>(&self, work: impl FnOnce(&mut Nfnl) -> io::Result<T>) -> io::Result<T> {
         self.over((&self.socket, Some(&self.port)), work)
     }
 
-    /// A socket that failed is opened anew the next time.
+    /// Runs `work` with the socket in `slot`, opening it if needed. If `work` fails, the socket is closed and the next
+    /// call reopens it.
     fn over<T>(
         &self,
         (slot, port): (&Mutex<Option<Nfnl>>, Option<&AtomicU32>),
@@ -195,7 +200,8 @@ impl Nftables {
         self.commit(family, &last)
     }
 
-    /// Forgets the clients of gone endpoints, and looks again until there is none.
+    /// Deletes the session affinity entries that point to removed endpoints, repeating until none is found or
+    /// [`MAX_PURGE_PASSES`] is reached.
     fn purge(&self, ops: &[Op]) -> Result<(), KernelError> {
         let mut gone: BTreeMap<(Family, u32), Vec<(u32, SocketAddr)>> = BTreeMap::new();
         for op in ops {
@@ -215,7 +221,8 @@ impl Nftables {
                 tracing::warn!(
                     left,
                     seconds,
-                    "clients still come to a gone endpoint; those stay with it until they time out"
+                    "session affinity entries for a removed endpoint keep appearing; affected clients stay on \
+                         it until their entries expire"
                 );
             }
         }
@@ -244,7 +251,7 @@ impl Nftables {
             for set in [&addresses, &ports] {
                 let edit = Edit { set, key: &client.key, data: &[], remove: true };
                 match self.netlink(|socket| socket.commit(family, &[edit])) {
-                    // It timed out meanwhile.
+                    // The entry has expired in the meantime.
                     Err(error) if error.raw_os_error() == Some(Errno::ENOENT as i32) => {}
                     done => done.map_err(|source| failed(family, &[edit], source))?,
                 }
@@ -275,7 +282,7 @@ impl Nftables {
         Ok(())
     }
 
-    /// Reads sets and chains. `printed` is called only if a chain is not known by its encoding.
+    /// Reads sets and chains. `printed` is called only if a chain's encoding is not recognized.
     fn observe_structure(
         &self,
         family: Family,
@@ -303,7 +310,7 @@ impl Nftables {
         Ok(structure)
     }
 
-    /// What makes structure, elements, what removes structure.
+    /// Executes `ops` in three steps: creates tables, sets and chains, updates elements, and deletes sets and chains.
     fn program(&self, ops: &[Op]) -> Result<(), KernelError> {
         let making = text::making(ops);
         if !making.is_empty() {
@@ -361,7 +368,8 @@ impl Kernel<NftablesPlane> for Nftables {
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
         self.forgetter.serve(ops.iter().filter_map(served));
         let done = self.program(ops);
-        // Also after a refusal: what went in won't show these clients and flows as stale again.
+        // Purge even after a failure: the next diff will not report these clients and flows again for the operations
+        // that succeeded.
         let purged = self.purge(ops);
         let flows: Vec<_> =
             ops.iter().filter_map(|op| if let Op::Forget(flows) = op { Some(flows.clone()) } else { None }).collect();
@@ -370,7 +378,7 @@ impl Kernel<NftablesPlane> for Nftables {
     }
 
     fn watch(&self, mut notice: Notice) -> Result<bool, KernelError> {
-        let failed = |source| KernelError::Netlink { what: "changes by others".to_owned(), source };
+        let failed = |source| KernelError::Netlink { what: "subscribing to nftables changes".to_owned(), source };
         let watch = program::in_namespace(self.namespace.as_deref(), Watch::open)?.map_err(failed)?;
         let port = self.port.clone();
         let listen = move || {
@@ -380,17 +388,17 @@ impl Kernel<NftablesPlane> for Nftables {
                 if ours != skipped {
                     skipped = ours;
                     if let Err(error) = watch.skip(ours) {
-                        tracing::debug!(%error, "the kernel tells us of our own changes, too");
+                        tracing::debug!(%error, "failed to filter out nftables notifications for the agent's own changes");
                     }
                 }
                 match watch.heard(|of| of == port.load(Ordering::Acquire)) {
                     Ok(heard) => {
                         goes_on = notice(heard);
-                        // Under many changes of our own, one waking for several.
+                        // Handle a burst of notifications in one wakeup.
                         std::thread::sleep(LISTEN_EVERY);
                     }
                     Err(error) => {
-                        tracing::error!(%error, "changes of nftables can't be heard of any more; the readings go on");
+                        tracing::error!(%error, "failed to receive nftables notifications; relying on periodic drift checks");
                         return;
                     }
                 }
@@ -401,7 +409,7 @@ impl Kernel<NftablesPlane> for Nftables {
     }
 }
 
-/// The endpoint that gets new flows by an op.
+/// Returns the endpoint that may receive new flows once `op` is applied.
 fn served(op: &Op) -> Option<SocketAddr> {
     match op {
         Op::Put { family, set: Set::Endpoints(_), data, .. } => data.to_endpoint(*family),

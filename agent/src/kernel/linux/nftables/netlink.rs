@@ -1,7 +1,9 @@
-//! nfnetlink for nftables elements: transactions of writes and removals, and dumps. Own encoding, since the crates that have
-//! one are copyleft, wrap a C library, or are young; it is a handful of attributes (linux/netfilter/nf_tables.h).
+//! The nfnetlink client for nftables: element transactions, dumps and change notifications.
 //!
-//! INVARIANT: one call to [`Nfnl::commit`] is one transaction: all of it or nothing.
+//! The encoding is implemented here because it needs only a few attributes (linux/netfilter/nf_tables.h), and existing
+//! crates are copyleft, wrap a C library or are immature.
+//!
+//! Invariant: each call to [`NftSocket::commit`] is one atomic transaction.
 
 use crate::kernel::linux::dump;
 use crate::kernel::linux::wire::{
@@ -16,87 +18,88 @@ use nix::sys::time::{TimeVal, TimeValLike as _};
 use socket2::{SockFilter, SockRef};
 use std::io;
 
-/// Bytes of elements in one message: its attributes' lengths have 16 bits.
+/// Maximum bytes of elements in one message. Attribute lengths are limited to 16 bits.
 const MESSAGE_BYTES: usize = 32 * 1024;
-/// Bytes that a transaction may have: what a socket's buffer is asked to hold.
+/// Maximum size of a transaction in bytes. The socket buffers are sized to hold it.
 pub const TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
 
-/// Most that the kernel puts into one answer of a dump, and some.
+/// Receive buffer size, larger than any datagram that the kernel sends.
 const DUMP_BYTES: usize = 64 * 1024;
 
-/// Notices that are taken before somebody is told of them.
+/// Maximum number of notifications read in one call.
 const MOST_AT_ONCE: usize = 1_000;
 
 const SUBSYSTEM: u16 = 10;
-/// Multicast group of nftables' changes (NFNLGRP_NFTABLES).
+/// The multicast group for nftables changes (NFNLGRP_NFTABLES).
 const NFTABLES_GROUP: u32 = 7;
 const BATCH_BEGIN: u16 = 0x10;
 const BATCH_END: u16 = 0x11;
 const NEW_ELEMENT: u16 = SUBSYSTEM << 8 | 12;
 const GET_ELEMENT: u16 = SUBSYSTEM << 8 | 13;
 const DELETE_ELEMENT: u16 = SUBSYSTEM << 8 | 14;
+/// Size of `struct nfgenmsg`.
 const GENERIC: usize = 4;
 
-/// An element write or removal.
+/// An addition or removal of a set element.
 #[derive(Clone, Copy, Debug)]
 pub struct Edit<'a> {
     /// Name of the set.
     pub set: &'a str,
-    /// Its key.
+    /// The element's key.
     pub key: &'a [u8],
-    /// Its data; empty: none.
+    /// The element's data; empty if it has none.
     pub data: &'a [u8],
-    /// It is to be removed.
+    /// Whether to remove the element instead of adding it.
     pub remove: bool,
 }
 
-/// A dumped element: key, data, and the chain of a verdict.
+/// A set element read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Dumped {
-    /// Its key.
+    /// The element's key.
     pub key: Vec<u8>,
-    /// Its data.
+    /// The element's data.
     pub data: Vec<u8>,
-    /// Chain that its verdict goes to; empty: no verdict.
+    /// The target chain of the element's verdict; empty if it has no verdict.
     pub chain: String,
 }
 
-/// A socket to nfnetlink.
+/// An nfnetlink socket for nftables requests.
 pub struct Nfnl {
     socket: Socket,
     sequence: u32,
 }
 
 impl Nfnl {
-    /// Opens one in this thread's network namespace, where it then stays.
+    /// Opens a socket. It stays in the calling thread's network namespace.
     ///
     /// # Errors
-    /// The system's.
+    /// The socket cannot be opened or configured.
     pub fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.connect(&SocketAddr::new(0, 0))?;
-        // An error would otherwise come with all of what was sent.
+        // Otherwise each error would echo the whole request.
         socket.set_cap_ack(true)?;
         setsockopt(&socket, sockopt::SndBufForce, &(TRANSACTION_BYTES * 2))?;
         setsockopt(&socket, sockopt::RcvBufForce, &TRANSACTION_BYTES)?;
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// The socket's port: what others see as the cause of its changes.
+    /// Returns the socket's port ID, which notifications carry to identify the origin of a change.
     ///
     /// # Errors
-    /// The system's.
+    /// The socket's address cannot be read.
     pub fn port(&self) -> io::Result<u32> {
         let mut address = SocketAddr::new(0, 0);
         self.socket.get_address(&mut address)?;
         Ok(address.port_number())
     }
 
-    /// Makes some edits of a family's table, all or none.
+    /// Applies `edits` to Fairlead's table in `family`, atomically.
     ///
     /// # Errors
-    /// The kernel's, of the first edit that it refused.
+    /// Returns the kernel's error for the first rejected edit.
     pub fn commit(&mut self, family: Family, edits: &[Edit<'_>]) -> io::Result<()> {
         if edits.is_empty() {
             return Ok(());
@@ -124,10 +127,10 @@ impl Nfnl {
         self.answer(acknowledged)
     }
 
-    /// Every element of a set.
+    /// Returns every element of a set.
     ///
     /// # Errors
-    /// The kernel's; `NotFound`: no such table or set.
+    /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
     pub fn dump(&mut self, family: Family, set: &str) -> io::Result<Vec<Dumped>> {
         dump::retry(|| {
             self.request_dump(family, GET_ELEMENT, &[TABLE, set])?;
@@ -137,10 +140,11 @@ impl Nfnl {
         })
     }
 
-    /// The attributes of every table, chain, rule or set, by the number of its `NFT_MSG_GET` message.
+    /// Returns the attributes of every table, chain, rule or set. `message` is the number of the `NFT_MSG_GET*`
+    /// message.
     ///
     /// # Errors
-    /// The kernel's. A missing table is not an error.
+    /// The dump fails. A missing table is not an error.
     pub fn list(&mut self, family: Family, message: u16, table: Option<&str>) -> io::Result<Vec<Vec<u8>>> {
         let listed = dump::retry(|| {
             self.request_dump(family, SUBSYSTEM << 8 | message, table.as_slice())?;
@@ -152,7 +156,7 @@ impl Nfnl {
         listed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(Vec::new()) } else { Err(error) })
     }
 
-    /// `names` are the first attributes: the table, and then the set.
+    /// Sends a dump request. `names` become its first attributes: the table, and then the set.
     fn request_dump(&mut self, family: Family, kind: u16, names: &[&str]) -> io::Result<()> {
         let mut request = Vec::new();
         self.message(&mut request, ((kind, REQUEST | DUMP), (family_number(family), 0)), |out| {
@@ -175,7 +179,7 @@ impl Nfnl {
         send(&self.socket, bytes)
     }
 
-    /// Reads until the acknowledged message's answer; an earlier message's failure comes first.
+    /// Reads until message `ack_sequence` is acknowledged or any message fails, and returns the first error.
     fn answer(&self, acknowledged: u32) -> io::Result<()> {
         let mut first = Ok(());
         loop {
@@ -189,7 +193,7 @@ impl Nfnl {
                 if first.is_ok() {
                     first = result;
                 }
-                // A batch that is refused as a whole answers for its first message only.
+                // If the whole batch is rejected, only its first message gets a response.
                 if of.is_none_or(|of| of >= acknowledged) || first.is_err() {
                     self.drain();
                     return first;
@@ -205,14 +209,14 @@ impl Nfnl {
     }
 }
 
-/// Hears of every change of a network namespace's nftables.
+/// Receives notifications of every nftables change in a network namespace.
 pub struct Watch(Socket);
 
 impl Watch {
-    /// Listens in this thread's network namespace.
+    /// Subscribes in the calling thread's network namespace.
     ///
     /// # Errors
-    /// The system's.
+    /// The socket cannot be opened or subscribed.
     pub fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
@@ -222,36 +226,37 @@ impl Watch {
         Ok(Self(socket))
     }
 
-    /// Has the kernel keep back what one socket changes: under many changes of our own nobody is woken for them.
+    /// Attaches a filter that drops notifications caused by the socket with ID `port`, so that our own changes cause no
+    /// wakeups.
     ///
     /// # Errors
-    /// The system's.
+    /// The filter cannot be attached.
     pub fn skip(&self, port: u32) -> io::Result<()> {
-        // Classic BPF, which reads the port of a message's header (its fourth word) as big-endian.
+        // Classic BPF loads the header's port ID, at offset 12, as big-endian.
         let port = u32::from_be_bytes(port.to_ne_bytes());
         let filter = [
-            SockFilter::new(0x20, 0, 0, 12),       // load the word at 12
-            SockFilter::new(0x15, 0, 1, port),     // if it is this …
-            SockFilter::new(0x06, 0, 0, 0),        // … drop the message,
-            SockFilter::new(0x06, 0, 0, u32::MAX), // else deliver all of it
+            SockFilter::new(0x20, 0, 0, 12),       // load the port ID
+            SockFilter::new(0x15, 0, 1, port),     // if it equals `port`,
+            SockFilter::new(0x06, 0, 0, 0),        // drop the message;
+            SockFilter::new(0x06, 0, 0, u32::MAX), // otherwise deliver it whole
         ];
         SockRef::from(&self.0).attach_filter(&filter)
     }
 
-    /// Waits for at most a second, and takes all there is. True: a table of ours was changed by a socket that isn't ours, or
-    /// so much happened that some of it was lost.
+    /// Waits up to a second and reads the pending notifications. Returns whether another socket changed Fairlead's
+    /// table, or notifications were lost.
     ///
     /// # Errors
-    /// The system's.
+    /// Receiving from the socket fails.
     pub fn heard(&self, is_ours: impl Fn(u32) -> bool) -> io::Result<bool> {
         self.wait(|message| is_by_others(message, &is_ours))
     }
 
-    /// Like [`Watch::heard`], for changes to tables, chains and rules outside Fairlead's table. Chains for which `ignores`
-    /// is true do not count.
+    /// Like [`Watch::wait_for_drift`], for changes to tables, chains and rules outside Fairlead's table. Chains for
+    /// which `ignores` returns true do not count.
     ///
     /// # Errors
-    /// The system's.
+    /// Receiving from the socket fails.
     pub fn heard_foreign(&self, ignores: impl Fn(&str) -> bool) -> io::Result<bool> {
         self.wait(|(kind, _, body)| {
             let fields = body.get(GENERIC..).unwrap_or_default();
@@ -282,13 +287,13 @@ impl Watch {
     }
 }
 
-/// A table of ours was changed by another's socket.
+/// Returns whether a notification reports that another socket changed Fairlead's table.
 fn is_by_others((kind, port, body): (u16, u32, &[u8]), is_ours: impl Fn(u32) -> bool) -> bool {
     let table = within(body.get(GENERIC..).unwrap_or_default(), 1);
     kind >> 8 == SUBSYSTEM && !is_ours(port) && table.strip_suffix(&[0]) == Some(TABLE.as_bytes())
 }
 
-/// A family's number.
+/// Returns the `NFPROTO_*` number of `family`.
 pub fn family_number(family: Family) -> u8 {
     match family {
         Family::V4 => 2,
@@ -296,7 +301,7 @@ pub fn family_number(family: Family) -> u8 {
     }
 }
 
-/// Writes a message of nfnetlink: type, flags and sequence number; family and resource; what `body` writes.
+/// Appends an nfnetlink message with the given header fields. `body` writes its attributes.
 pub fn message(
     out: &mut Vec<u8>,
     ((kind, flags, sequence), (family, resource)): ((u16, u16, u32), (u8, u16)),
@@ -330,12 +335,12 @@ fn elements(out: &mut Vec<u8>, group: &[Edit<'_>]) {
     });
 }
 
-/// Messages in a datagram: type and what follows the header.
+/// Returns the type and body of each message in a datagram.
 pub fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     messages_from(bytes).map(|(kind, _, body)| (kind, body))
 }
 
-/// Messages in a datagram: type, port of the socket that caused it, and what follows the header.
+/// Returns the type, originating port ID and body of each message in a datagram.
 fn messages_from(bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     frames(bytes).map(|(header, body)| (u16::from_ne_bytes([header[4], header[5]]), number(&header[12..]), body))
 }
@@ -359,7 +364,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn elements_round_trip() {
         let edits = [
             Edit {
                 set: "frontends",
@@ -383,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_is_no_message() {
+    fn parsers_tolerate_garbage() {
         for garbage in [&[][..], &[1], &[255; 64], &[0; 64], &[17, 0, 0, 0, 2, 0]] {
             assert!(messages(garbage).count() <= 1);
             let _ = attributes(garbage).count();

@@ -1,4 +1,4 @@
-//! Structure as `nft` reads and lists it. Pure.
+//! Renders `nft` scripts for tables, sets and chains, and parses the output of `nft list`. Pure.
 
 use crate::plan::Family;
 use crate::plan::nftables::op::element;
@@ -8,8 +8,8 @@ use crate::plan::nftables::{Op, Structure};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// True if a family's table is dropped and made again. Then its elements go in by the same transaction, or packets would
-/// find it empty for a while.
+/// Returns whether `ops` delete and recreate the table of `family`. Its elements must then be added in the same
+/// transaction, or packets would briefly see empty sets.
 #[must_use]
 pub fn is_rebuilt(ops: &[Op], family: Family) -> bool {
     let dropped = |op: &Op| matches!(op, Op::DropTable { family: of } if *of == family);
@@ -17,7 +17,7 @@ pub fn is_rebuilt(ops: &[Op], family: Family) -> bool {
     ops.iter().any(dropped) && ops.iter().any(made)
 }
 
-/// Elements of a table that is made again.
+/// Renders the commands that add the elements of a recreated table.
 fn filling(ops: &[Op], family: Family) -> String {
     let mut sets: BTreeMap<Set, Vec<String>> = BTreeMap::new();
     for op in ops {
@@ -33,7 +33,7 @@ fn filling(ops: &[Op], family: Family) -> String {
     sets.into_iter().map(line).collect()
 }
 
-/// Commands that make what some ops ask for; empty if none makes structure.
+/// Renders the script that creates and updates tables, sets and chains; empty if `ops` need none.
 #[must_use]
 pub fn making(ops: &[Op]) -> String {
     let mut parts = [String::new(), String::new(), String::new(), String::new()];
@@ -45,7 +45,7 @@ pub fn making(ops: &[Op]) -> String {
         let _ = match op {
             Op::DropTable { family } => {
                 let family = family_name(*family);
-                // Made first, so that deleting one that is gone is no failure.
+                // Add the table first, so that deleting it succeeds even if it does not exist.
                 writeln!(declare, "add table {family} {TABLE}\ndelete table {family} {TABLE}")
             }
             Op::Table { family } => writeln!(declare, "add table {} {TABLE}", family_name(*family)),
@@ -66,7 +66,7 @@ pub fn making(ops: &[Op]) -> String {
     parts.concat()
 }
 
-/// True if a class's number goes to another class.
+/// Returns whether `ops` assign the number `class` again.
 fn picked(ops: &[Op], family: Family, class: u16) -> bool {
     ops.iter().any(|op| matches!(op, Op::Pick { family: of, class: again, .. } if (*of, *again) == (family, class)))
 }
@@ -91,7 +91,7 @@ fn chain(
     Ok(())
 }
 
-/// Commands that remove what some ops ask to remove.
+/// Renders the script that deletes class mappings, chains and sets; empty if `ops` need none.
 #[must_use]
 pub fn removing(ops: &[Op]) -> String {
     let mut parts = [String::new(), String::new(), String::new(), String::new()];
@@ -113,13 +113,13 @@ pub fn removing(ops: &[Op]) -> String {
     parts.concat()
 }
 
-/// The rules among a chain's lines: all but the hook of a base chain.
+/// Returns a chain's lines without the hook declaration of a base chain.
 #[must_use]
 pub fn rules(lines: &[String]) -> &[String] {
     lines.split_first().filter(|(first, _)| first.starts_with("type ")).map_or(lines, |(_, rules)| rules)
 }
 
-/// Reads our table out of what `nft --terse list ruleset` printed; `None`: it isn't there.
+/// Parses Fairlead's table from the output of `nft --terse list ruleset`. Returns `None` if the table is absent.
 #[must_use]
 pub fn listed(text: &str, family: Family) -> Option<Structure> {
     let head = format!("table {} {TABLE} {{", family_name(family));
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_is_read() {
+    fn parses_only_our_table() {
         let others = |name: &str| format!("table ip {name} {{\n\tchain x {{\n\t\tdrop\n\t}}\n\tchain y {{\n\t}}\n}}\n");
         let ours = "table ip fairlead {\n\tmap pools {\n\t\ttype classid : classid\n\t}\n\n\tchain x {\n\t\ttype nat hook output priority -100; policy accept;\n\t\tjump services\n\t}\n\tchain empty {\n\t}\n}\n";
         let text = [&others("fairlead2"), ours, &others("nat")].concat();
@@ -162,12 +162,12 @@ mod tests {
         assert_eq!(structure.sets["pools"], ["type classid : classid"]);
         assert_eq!(structure.chains["x"].len(), 2);
         assert!(structure.chains["empty"].is_empty());
-        assert!(!structure.chains.contains_key("y"), "others' tables are others'");
+        assert!(!structure.chains.contains_key("y"), "foreign tables must be ignored");
         assert_eq!(listed(&text, Family::V6), None);
     }
 
     #[test]
-    fn chains_are_declared_before_rules_jump_to_them() {
+    fn declares_chains_before_jumps() {
         let chain =
             |name: &str, rule: &str| Op::Chain { family: Family::V4, name: name.into(), lines: vec![rule.into()] };
         let text = making(&[chain("a", "jump b"), chain("b", "drop")]);
