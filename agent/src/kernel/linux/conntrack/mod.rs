@@ -36,8 +36,8 @@ const REST: u32 = 400;
 const LONG_REST: Duration = Duration::from_secs(4);
 /// The pause is at least this many times the scan's CPU time, even if that exceeds [`MAX_PAUSE`].
 const LEAST_REST: u32 = 3;
-/// One kernel-filtered dump per address is allowed for each this many flows in the table, up to [`MAX_FILTERED_DUMPS`].
-/// With more addresses, a single dump per family covers them all.
+/// A scan uses one filtered dump per address if the table has at least this many flows per address, up to
+/// [`MAX_FILTERED_DUMPS`] addresses. Otherwise a single dump per family covers them all.
 ///
 /// Every dump walks the whole table (10 ms for 262,144 buckets, however few flows). With 200,000 flows a filtered dump
 /// takes 55 ms and an unfiltered one 390 ms.

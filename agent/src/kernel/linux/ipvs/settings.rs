@@ -16,7 +16,7 @@ struct Setting {
 }
 
 const SETTINGS: [Setting; 4] = [
-    Setting { path: "ipv4/vs/conntrack", value: "clients cannot be masqueraded", why: "without it no client is masqueraded" },
+    Setting { path: "ipv4/vs/conntrack", value: "1", why: "clients cannot be masqueraded" },
     Setting {
         path: "ipv4/vs/expire_nodest_conn",
         value: "1",
