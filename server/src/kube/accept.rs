@@ -1,27 +1,29 @@
-//! The Accept header: in which form a client wants its answer, as Kubernetes negotiates it. Pure.
+//! Content negotiation: chooses a response format from the `Accept` header, as Kubernetes does. Pure.
 //!
-//! Laws: the clause of the highest quality that we can serve wins; of equals the more specific, then the first. A media type
-//! whose most specific clause has quality 0 is never chosen (RFC 9110, 12.5.1). A clause that asks for a transform which the
-//! endpoint hasn't is passed over, not refused, so that `application/json;as=Table…,application/json` always gets something.
-//! At most `CLAUSES` clauses are read; a header with more is refused.
+//! Invariants:
+//! - The supported clause with the highest quality wins. Ties go to the more specific clause, then to the earlier one.
+//! - A media type whose most specific clause has quality 0 is never chosen (RFC 9110, 12.5.1).
+//! - A clause that requests a transform the route does not support is skipped rather than rejected, so
+//!   `application/json;as=Table…,application/json` always succeeds.
+//! - A header with more than `MAX_CLAUSES` clauses is rejected.
 
 use std::fmt;
 
-/// Most clauses of a header; clients send at most four.
+/// Maximum number of clauses in a header. Real clients send at most four.
 const CLAUSES: usize = 64;
 
-/// The version of `meta.k8s.io` that a transform was asked in.
+/// The `meta.k8s.io` version in which a transform, such as `Table`, was requested.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// Since 1.15.
+    /// `v1`, available since Kubernetes 1.15.
     #[default]
     V1,
-    /// What older clients ask for; of the same form.
+    /// `v1beta1`, requested by older clients. The schema is the same.
     V1Beta1,
 }
 
 impl Version {
-    /// What the answer says as its `apiVersion`.
+    /// Returns the `apiVersion` to use in the response.
     #[must_use]
     pub fn api_version(self) -> &'static str {
         match self {
@@ -31,54 +33,55 @@ impl Version {
     }
 }
 
-/// The form that an answer should have.
+/// The negotiated format of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Wanted {
-    /// The thing itself, as JSON.
+    /// The resource itself, as JSON.
     Json,
-    /// The thing itself, as YAML.
+    /// The resource itself, as YAML.
     Yaml,
-    /// A table of rows for people.
+    /// A human-readable `Table`, as printed by `kubectl get`.
     Table {
-        /// Its `apiVersion`.
+        /// The `apiVersion` of the response.
         version: Version,
     },
-    /// An object's metadata alone. Of a list, Kubernetes refuses it (`LIST_AS_PARTIAL`).
+    /// Only the metadata of one object. Kubernetes rejects this for a list ([`LIST_AS_PARTIAL`]).
     PartialObjectMetadata {
-        /// Its `apiVersion`.
+        /// The `apiVersion` of the response.
         version: Version,
     },
-    /// The metadata of a list's objects. Of one object, Kubernetes refuses it (`OBJECT_AS_PARTIAL_LIST`).
+    /// Only the metadata of each list item. Kubernetes rejects this for a single object ([`OBJECT_AS_PARTIAL_LIST`]).
     PartialObjectMetadataList {
-        /// Its `apiVersion`.
+        /// The `apiVersion` of the response.
         version: Version,
     },
     /// All groups and resources in one document (KEP-3352).
     AggregatedDiscoveryV2,
-    /// OpenAPI 2 as protobuf: what kubectl reads.
+    /// OpenAPI v2 as protobuf, which kubectl reads.
     OpenApiV2Protobuf,
 }
 
-/// What is asked; it decides what there is to choose from.
+/// The kind of route being requested, which determines the available formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Endpoint {
-    /// An object, a list, or the outcome of a write.
+    /// An object, a list, or the result of a write.
     Objects,
-    /// A watch: YAML can't be streamed.
+    /// A watch. YAML is unavailable because it cannot be streamed.
     Watch,
-    /// `/api`, `/apis` and what is below them without objects.
+    /// `/api`, `/apis` and the discovery documents under them.
     Discovery,
     /// `/openapi/v2`.
     OpenApiV2,
 }
 
-/// Why a list isn't answered as `PartialObjectMetadata` (apiserver's endpoints/handlers/response.go), with 406.
+/// The 406 message for a list requested as `PartialObjectMetadata` (apiserver's endpoints/handlers/response.go).
 pub const LIST_AS_PARTIAL: &str = "you requested PartialObjectMetadata, but the requested object is a list";
-/// Why an object isn't answered as `PartialObjectMetadataList`, with 406.
+/// The 406 message for a single object requested as `PartialObjectMetadataList`.
 pub const OBJECT_AS_PARTIAL_LIST: &str =
     "you requested PartialObjectMetadataList, but the requested object is not a list";
 
-/// Nothing that is accepted can be served: 406 with reason `NotAcceptable`; its text is the message of the `Status`.
+/// The error returned when no accepted format can be served. It becomes a 406 `Status` with reason `NotAcceptable` and
+/// this text as its message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NotAcceptable(String);
 
@@ -93,13 +96,14 @@ impl std::error::Error for NotAcceptable {}
 const JSON: &str = "application/json";
 const YAML: &str = "application/yaml";
 const OPENAPI: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-/// The same as old clients spell it.
+/// The spelling of [`OPENAPI`] that older clients use.
 const OPENAPI_OLD: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
 
-/// Which form an Accept header asks for; an empty one asks for JSON (apiserver's endpoints/handlers/negotiation/negotiate.go).
+/// Chooses the response format for an `Accept` header. An empty header selects JSON (apiserver's
+/// endpoints/handlers/negotiation/negotiate.go).
 ///
 /// # Errors
-/// Nothing that is accepted can be served, or the header has too many clauses.
+/// Fails if no accepted format can be served, or if the header has too many clauses.
 pub fn wanted(header: &str, endpoint: Endpoint) -> Result<Wanted, NotAcceptable> {
     if header.is_empty() {
         return Ok(Wanted::Json);
@@ -111,7 +115,7 @@ pub fn wanted(header: &str, endpoint: Endpoint) -> Result<Wanted, NotAcceptable>
         }
         clauses.extend(Clause::parse(text));
     }
-    // Stable: of equals the first stays first.
+    // The sort is stable, so tied clauses keep their order in the header.
     clauses.sort_by(|one, other| other.quality.total_cmp(&one.quality).then(one.stars().cmp(&other.stars())));
     let offers: &[&str] = match endpoint {
         Endpoint::Objects | Endpoint::Discovery => &[JSON, YAML],
@@ -134,8 +138,8 @@ pub fn wanted(header: &str, endpoint: Endpoint) -> Result<Wanted, NotAcceptable>
     })
 }
 
-/// True if the most specific clause for a media type has quality 0. Of equally specific ones the best counts, so clauses come
-/// sorted by quality.
+/// Returns whether the most specific clause that matches `offer` has quality 0. `clauses` must be sorted by descending
+/// quality, so that the best of several equally specific clauses decides.
 fn rejects(clauses: &[Clause<'_>], offer: &str) -> bool {
     let covering = || clauses.iter().filter(|clause| clause.covers(offer));
     let Some(fewest) = covering().map(Clause::stars).min() else { return false };
@@ -148,14 +152,14 @@ struct Clause<'a> {
     kind: &'a str,
     subkind: &'a str,
     quality: f32,
-    /// `as`, `v` and `g`: a kind to transform to.
+    /// The `as`, `v` and `g` parameters: the kind, version and group to transform the response to.
     transform: Option<[&'a str; 3]>,
     stream: &'a str,
     server_version: &'a str,
 }
 
 impl<'a> Clause<'a> {
-    /// `None`: it is no media range, which is passed over.
+    /// Parses one clause. Returns `None` if it is not a media range; such clauses are ignored.
     fn parse(text: &'a str) -> Option<Self> {
         let mut parts = text.split(';').map(str::trim);
         let range = parts.next()?;
@@ -176,18 +180,18 @@ impl<'a> Clause<'a> {
                 "as" => asked(0),
                 "v" => asked(1),
                 "g" => asked(2),
-                // What isn't a number counts as 0, as it does for Kubernetes.
+                // As in Kubernetes, a non-numeric quality counts as 0.
                 "q" => clause.quality = value.parse::<f32>().ok().filter(|q| *q > 0.0).unwrap_or(0.0),
                 "stream" => clause.stream = value,
                 "sv" => clause.server_version = value,
-                // `charset`, `pretty`, `profile` and others change nothing here.
+                // Other parameters, such as `charset`, `pretty` and `profile`, do not affect negotiation.
                 _ => {}
             }
         }
         Some(clause)
     }
 
-    /// How unspecific it is.
+    /// Returns the number of wildcards in the range. Fewer means more specific.
     fn stars(&self) -> u8 {
         u8::from(self.kind == "*") + u8::from(self.subkind == "*")
     }
@@ -198,7 +202,7 @@ impl<'a> Clause<'a> {
         covers(self.kind, kind) && covers(self.subkind, subkind)
     }
 
-    /// The form that it asks for if this media type is served; `None`: the endpoint hasn't that form.
+    /// Returns the format that this clause requests for media type `offer`, or `None` if the route does not support it.
     fn form(&self, offer: &str, endpoint: Endpoint) -> Option<Wanted> {
         if endpoint == Endpoint::OpenApiV2 {
             return Some(if offer == JSON { Wanted::Json } else { Wanted::OpenApiV2Protobuf });
@@ -244,7 +248,7 @@ mod tests {
     const TABLE: Wanted = Wanted::Table { version: Version::V1 };
 
     #[test]
-    fn headers_of_real_clients_get_what_kubernetes_gives_them() {
+    fn negotiates_real_client_headers_like_kubernetes() {
         let get_of_kubectl = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json;as=Table;v=v1beta1;g=meta.k8s.io,\
                               application/json";
         let discovery = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList,application/json";
@@ -278,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn quality_then_exactness_then_order_decide() {
+    fn prefers_quality_then_specificity_then_order() {
         for (header, expected) in [
             ("application/json;q=0.5,application/yaml", Wanted::Yaml),
             ("application/json;q=0.5,application/yaml;q=0.4", Wanted::Json),
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn quality_zero_excludes_a_media_type_though_a_wildcard_covers_it() {
+    fn zero_quality_overrides_wildcard() {
         assert_eq!(wanted("application/json;q=0,*/*", Endpoint::Objects), Ok(Wanted::Yaml));
         assert_eq!(wanted("*/*;q=0,application/json", Endpoint::Objects), Ok(Wanted::Json));
         assert_eq!(wanted("application/json;q=0,application/json", Endpoint::Objects), Ok(Wanted::Json));
@@ -304,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn transforms_that_an_endpoint_has_not_are_passed_over() {
+    fn skips_unsupported_transforms() {
         for header in [
             "application/json;as=Table;v=v1;g=example.com",
             "application/json;as=Table;v=v2;g=meta.k8s.io",
@@ -326,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn old_clients_get_tables_of_their_version() {
+    fn serves_v1beta1_tables_to_old_clients() {
         let header = "application/json;as=Table;v=v1beta1;g=meta.k8s.io, application/json";
         assert_eq!(wanted(header, Endpoint::Objects), Ok(Wanted::Table { version: Version::V1Beta1 }));
         assert_eq!(Version::V1Beta1.api_version(), "meta.k8s.io/v1beta1");
@@ -334,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn protobuf_alone_is_not_acceptable_and_the_answer_says_what_is() {
+    fn rejects_protobuf_only_and_lists_supported_types() {
         let refused = |endpoint| wanted("application/vnd.kubernetes.protobuf", endpoint).unwrap_err().to_string();
         let text = "only the following media types are accepted: application/json, application/yaml";
         assert_eq!(refused(Endpoint::Objects), text);
@@ -347,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_of_too_many_clauses_is_refused() {
+    fn rejects_too_many_clauses() {
         let clauses = |count: usize| vec!["text/html"; count].join(",") + ",application/json";
         assert_eq!(wanted(&clauses(CLAUSES - 1), Endpoint::Objects), Ok(Wanted::Json));
         let why = wanted(&clauses(CLAUSES), Endpoint::Objects).unwrap_err().to_string();
@@ -356,10 +360,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_header_is_answered_or_refused(header in "[a-z*/;,=.0-9 qvgs]{0,200}") {
+        fn negotiates_arbitrary_headers_without_panicking(header in "[a-z*/;,=.0-9 qvgs]{0,200}") {
             for endpoint in [Endpoint::Objects, Endpoint::Watch, Endpoint::Discovery, Endpoint::OpenApiV2] {
                 let _ = wanted(&header, endpoint);
-                // Whatever else is asked, JSON at the end of a list is always found.
+                // A trailing JSON clause is always found, whatever precedes it.
                 if !header.contains("json") && !header.contains('*') {
                     let header = format!("{header},application/json");
                     prop_assert_eq!(wanted(&header, endpoint), Ok(Wanted::Json));
@@ -368,7 +372,7 @@ mod tests {
         }
 
         #[test]
-        fn the_order_of_clauses_of_different_quality_does_not_matter(at in 0usize..3) {
+        fn clause_order_is_irrelevant_when_qualities_differ(at in 0usize..3) {
             let mut clauses = ["application/json;q=0.2", "application/yaml;q=0.8", "text/html"];
             clauses.rotate_left(at);
             prop_assert_eq!(wanted(&clauses.join(","), Endpoint::Objects), Ok(Wanted::Yaml));

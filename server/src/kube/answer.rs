@@ -1,4 +1,4 @@
-//! Answers: JSON or YAML, compressed where it pays, with warnings as headers.
+//! Buffered responses of the REST API: JSON or YAML, compressed when large, with warnings sent as headers.
 
 use crate::kube::failure::Failure;
 use axum::body::Body;
@@ -9,52 +9,52 @@ use flate2::write::GzEncoder;
 use serde_json::Value;
 use std::io::Write as _;
 
-/// Answers of at least this many bytes are compressed, for who can read it (kube-apiserver's threshold).
+/// Bodies of at least this many bytes are compressed if the client accepts gzip (kube-apiserver's threshold).
 const COMPRESSED_FROM: usize = 128 * 1024;
-/// Most characters of all warnings of one answer (as kube-apiserver's).
+/// Maximum total length of the warnings in one response, in bytes (kube-apiserver's limit).
 const MAX_WARNINGS: usize = 4 * 1024;
 
-/// An answer under way.
+/// A buffered response that has not yet been converted to an HTTP response.
 #[derive(Debug)]
 pub struct Answer {
-    /// HTTP's code.
+    /// The HTTP status code.
     pub code: u16,
-    /// What the body is.
+    /// The `Content-Type` of the body.
     pub media_type: &'static str,
-    /// The body.
+    /// The uncompressed body.
     pub body: Bytes,
-    /// What the client should know.
+    /// Messages to send as `Warning` headers.
     pub warnings: Vec<String>,
 }
 
 impl Answer {
-    /// An object, with 200.
+    /// Creates a 200 response from a JSON value.
     #[must_use]
     pub fn json(value: &Value) -> Self {
         Self::bytes(Bytes::from(value.to_string()))
     }
 
-    /// JSON as it is, with 200.
+    /// Creates a 200 response from already serialized JSON.
     #[must_use]
     pub fn bytes(body: Bytes) -> Self {
         Self { code: 200, media_type: "application/json", body, warnings: Vec::new() }
     }
 
-    /// With another code.
+    /// Sets the HTTP status code.
     #[must_use]
     pub fn with_code(mut self, code: u16) -> Self {
         self.code = code;
         self
     }
 
-    /// With more warnings.
+    /// Appends warnings.
     #[must_use]
     pub fn warning(mut self, warnings: Vec<String>) -> Self {
         self.warnings.extend(warnings);
         self
     }
 
-    /// As YAML.
+    /// Converts a JSON body to YAML. Other bodies are left unchanged.
     #[must_use]
     pub fn yaml(mut self) -> Self {
         if self.media_type == "application/json"
@@ -67,7 +67,7 @@ impl Answer {
         self
     }
 
-    /// Indented, for people.
+    /// Indents a JSON body for readability. Other bodies are left unchanged.
     #[must_use]
     pub fn pretty(mut self) -> Self {
         if self.media_type == "application/json"
@@ -79,13 +79,13 @@ impl Answer {
         self
     }
 
-    /// Long enough to be compressed.
+    /// Returns whether the body is large enough to be compressed.
     #[must_use]
     pub fn is_long(&self) -> bool {
         self.body.len() >= COMPRESSED_FROM
     }
 
-    /// The response, for a client that sent these headers.
+    /// Builds the HTTP response, compressing a large body if `request_headers` accept gzip.
     #[must_use]
     pub fn response(self, asked: &HeaderMap) -> Response<Body> {
         let zipped = (self.is_long() && reads_gzip(asked)).then(|| gzip(&self.body)).flatten();
@@ -117,7 +117,7 @@ impl From<Failure> for Answer {
     }
 }
 
-/// A quoted string of RFC 9110: control characters have no place in a header.
+/// Formats `text` as an RFC 9110 quoted string. Control characters are not allowed in headers and become spaces.
 fn quoted(text: &str) -> String {
     let mut quoted = String::from("\"");
     for letter in text.chars() {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn long_answers_are_compressed_for_who_can_read_it() {
+    fn compresses_large_responses_if_gzip_is_accepted() {
         let long = || Answer::bytes(Bytes::from(vec![b'x'; COMPRESSED_FROM]));
         let encoded = |answer: Answer, asked| answer.response(&asked).headers().contains_key(header::CONTENT_ENCODING);
         assert!(encoded(long(), asking("deflate, gzip;q=0.5")));
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn warnings_are_quoted_headers_and_bounded() {
+    fn quotes_and_limits_warning_headers() {
         let warnings = vec!["say \"x\"\nand go".to_owned(), "y".repeat(MAX_WARNINGS)];
         let response = Answer::json(&Value::Null).warning(warnings).response(&HeaderMap::new());
         let sent: Vec<_> = response.headers().get_all(header::WARNING).iter().collect();

@@ -1,46 +1,47 @@
-//! Bodies of requests: JSON, YAML or Kubernetes' protobuf, bounded in size and depth, as one JSON value. Pure.
+//! Decodes JSON, YAML and Kubernetes protobuf request bodies into a JSON value, within size and depth limits. Pure.
 
 use crate::kube::failure::Failure;
 use crate::kube::protobuf;
 use fairlead_proto::manifest::{self, ManifestError, Noted};
 use serde_json::Value;
 
-/// Bytes of a body (kube-apiserver's `--max-request-bytes`-like limit for writes: 3 MiB).
+/// Maximum size of a request body in bytes: 3 MiB, like kube-apiserver's limit for writes.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
-/// Documents nest this deep, at most.
+/// Maximum nesting depth of a document.
 const MAX_DEPTH: usize = 100;
 const ACCEPTED: &str = "application/json, application/yaml, application/vnd.kubernetes.protobuf";
 
-/// The type of a body, without parameters and in lower case; nothing said means JSON, as Kubernetes takes it.
+/// Returns the media type of a `Content-Type` header, in lower case and without parameters. As in Kubernetes, a missing
+/// or empty header means JSON.
 #[must_use]
 pub fn media_type(header: Option<&str>) -> String {
     let bare = header.unwrap_or_default().split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     if bare.is_empty() { "application/json".to_owned() } else { bare }
 }
 
-/// Understands a body.
+/// Decodes a request body of the given media type.
 ///
 /// # Errors
-/// 415 for another type; 400 for one that can't be read.
+/// Returns 415 for an unsupported media type, and 400 for a malformed or too deeply nested body.
 pub fn decode(media_type: &str, body: &[u8]) -> Result<Noted, Failure> {
     let decoded = match media_type {
         "application/json" => json(body)?,
         "application/yaml" | "application/apply-patch+yaml" => yaml(body)?,
         "application/vnd.kubernetes.protobuf" => protobuf::decode(body)
             .map(Noted::from)
-            .map_err(|why| Failure::bad_request(format!("the body is not Kubernetes protobuf: {why}")))?,
+            .map_err(|why| Failure::bad_request(format!("failed to decode the request body as Kubernetes protobuf: {why}")))?,
         _ => return Err(Failure::media_type(ACCEPTED)),
     };
     if too_deep(&decoded.value, 0) {
-        return Err(Failure::bad_request(format!("the body nests deeper than {MAX_DEPTH} levels")));
+        return Err(Failure::bad_request(format!("the request body is nested more than {MAX_DEPTH} levels deep")));
     }
     Ok(decoded)
 }
 
-/// A JSON body, whatever it is of.
+/// Decodes a body that may hold any JSON value.
 ///
 /// # Errors
-/// 400: it isn't JSON.
+/// Returns 400 if the body is not valid JSON.
 pub fn json(body: &[u8]) -> Result<Noted, Failure> {
     serde_json::from_slice(body).map_err(|error| {
         Failure::bad_request(format!("the object provided is unrecognized (must be of type JSON): {error}"))
@@ -48,13 +49,13 @@ pub fn json(body: &[u8]) -> Result<Noted, Failure> {
 }
 
 fn yaml(body: &[u8]) -> Result<Noted, Failure> {
-    let text = std::str::from_utf8(body).map_err(|_| Failure::bad_request("the body is not UTF-8"))?;
+    let text = std::str::from_utf8(body).map_err(|_| Failure::bad_request("the request body is not valid UTF-8"))?;
     let unreadable = |error: ManifestError| Failure::bad_request(format!("error converting YAML to JSON: {error}"));
     let mut documents = manifest::unopened(text).map_err(unreadable)?;
     match documents.len() {
         1 => Ok(documents.remove(0)),
-        0 => Err(Failure::bad_request("the body is empty")),
-        _ => Err(Failure::bad_request("the body has more than one YAML document")),
+        0 => Err(Failure::bad_request("the request body is empty")),
+        _ => Err(Failure::bad_request("the request body contains more than one YAML document")),
     }
 }
 
@@ -72,14 +73,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_and_yaml_say_the_same() {
+    fn json_and_yaml_decode_to_same_value() {
         let json = decode("application/json", br#"{"kind":"Service","spec":{"ports":[{"port":80}]}}"#).unwrap();
         let yaml = decode("application/yaml", b"kind: Service\nspec:\n  ports:\n  - port: 80\n").unwrap();
         assert_eq!(json, yaml);
     }
 
     #[test]
-    fn a_list_is_a_list_in_each_form() {
+    fn list_kinds_are_not_expanded() {
         let json = decode("application/json", br#"{"kind":"List","items":[{"kind":"Service"}]}"#).unwrap();
         assert_eq!(decode("application/yaml", b"kind: List\nitems:\n- kind: Service\n").unwrap(), json);
         let empty = decode("application/yaml", b"kind: ServiceList\nitems: []\n").unwrap();
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_that_is_there_twice_is_noted_in_each_form_and_the_last_one_counts() {
+    fn records_duplicate_fields_and_keeps_last_value() {
         let json = br#"{"spec":{"type":"ClusterIP","type":"NodePort"}}"#;
         for (kind, body) in [
             ("application/json", json.as_slice()),
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_t_be_read_is_refused() {
+    fn rejects_malformed_bodies() {
         let deep = "[".repeat(101) + &"]".repeat(101);
         let bomb = "a: &a [x,x,x,x,x,x,x,x,x]\nb: &b [*a,*a,*a,*a,*a,*a,*a,*a,*a]\nc: &c [*b,*b,*b,*b,*b,*b,*b,*b,*b]\n\
             d: &d [*c,*c,*c,*c,*c,*c,*c,*c,*c]\ne: &e [*d,*d,*d,*d,*d,*d,*d,*d,*d]\nf: &f [*e,*e,*e,*e,*e,*e,*e,*e,*e]\n\

@@ -1,4 +1,5 @@
-//! delete: options become preconditions, and what the gRPC API does is done with them.
+//! The `delete` and `deletecollection` verbs. `DeleteOptions` are translated into a [`DeleteRequest`], which takes the
+//! same path as a gRPC delete.
 
 use crate::api::authz::Verb;
 use crate::api::list::{self, Page};
@@ -16,7 +17,7 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 impl Kube {
-    /// DELETE of one object.
+    /// Deletes one object.
     pub(super) async fn delete(&self, writing: &Writing<'_>, options: &Value) -> Result<Answer, Failure> {
         let kind = writing.kind()?;
         let key = Key::new(kind, &writing.target.namespace, &writing.target.name);
@@ -27,20 +28,21 @@ impl Kube {
             Err(refused) => {
                 let is_as_expected = |live: &ObjectRef| machine::check_expected((&expected.0, expected.1), &key, live);
                 self.undone(writing.who, &key, (refused, &is_as_expected)).await?;
-                // One that a controller made anew has another uid than the deleted one: clients wait for that.
+                // The object is derived, so it still exists. Clients wait for the deleted UID to disappear, so report a
+                // random one, as if a controller had already recreated the object.
                 return Ok(Answer::json(&failure::success(&key, &Uuid::new_v4().to_string())));
             }
         };
         let object = response.decoded();
         let gone = response.rest.effect() == WriteEffect::Deleted;
-        // As kube-apiserver: the last state of what these kinds' users may look at, a word for the others.
+        // Like kube-apiserver, return the final object for Pods and Services, and a `Status` for other kinds.
         if gone && !matches!(kind, Kind::Pod | Kind::Service) {
             return Ok(Answer::json(&failure::success(&key, &object.metadata().uid)));
         }
         Ok(writing.answer(response, 200))
     }
 
-    /// DELETE of all that are selected.
+    /// Deletes every object that matches the request's selectors.
     pub(super) async fn delete_all(&self, writing: &Writing<'_>, options: &Value) -> Result<Answer, Failure> {
         let kind = writing.kind()?;
         let view = View::Own(kind);
@@ -48,8 +50,9 @@ impl Kube {
         let selected = selected(view, writing.target, writing.asked)?;
         let snapshot = self.snapshot(&Asked::default()).await?;
         let listed = list::page(&snapshot, &selected.bases, &Page::default());
-        let listed = listed.map_err(|_| Failure::new(500, "InternalError", "the newest state can't be listed"))?;
-        // Who may not write is refused by the first deletion, which is noted, whatever that is of.
+        let listed = listed.map_err(|_| Failure::new(500, "InternalError", "failed to list the objects to delete"))?;
+        // Skip derived objects only for callers with write access. Other callers must reach the first delete, whatever
+        // its object, so that they are rejected and the rejection is audited.
         let may = self.objects.may(writing.who, (Verb::Write, &Key::new(kind, &writing.target.namespace, ""))).is_ok();
         let is_written = |object: &ObjectRef| !may || derived::at(&snapshot, &object.key()).is_none();
         let mut gone = Vec::new();
@@ -58,7 +61,7 @@ impl Kube {
             request.uid.clone_from(&object.metadata().uid);
             match self.objects.delete_for(writing.who, request).await.map_err(Failure::from) {
                 Ok(response) => gone.push(view::render(&response.decoded())),
-                // Somebody else was faster, or servers hold it.
+                // The object was deleted or replaced concurrently, or the servers protect it from deletion.
                 Err(refused) if matches!(refused.code, 404 | 409) || (may && refused.code == 403) => {}
                 Err(refused) => return Err(refused),
             }
@@ -72,9 +75,9 @@ impl Kube {
 }
 
 fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteRequest, Failure> {
-    let wrong = |field: &str, what: &str| Failure::bad_request(format!("DeleteOptions: {field} is not {what}"));
+    let wrong = |field: &str, what: &str| Failure::bad_request(format!("DeleteOptions: {field} must be {what}"));
     let part = |pointer: &str| options.pointer(pointer).filter(|part| !part.is_null());
-    // What is not understood must not be passed over: without its preconditions, a deletion is another one.
+    // Reject malformed options instead of ignoring them: dropping a precondition would change what gets deleted.
     let text = |pointer: &str| match part(pointer) {
         None => Ok(String::new()),
         Some(Value::String(text)) => Ok(text.clone()),
@@ -82,14 +85,14 @@ fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteR
     };
     let is_some = options.is_object() || options.is_null();
     if !is_some || !["", "DeleteOptions"].contains(&text("/kind")?.as_str()) {
-        return Err(wrong("the body", "an object of that kind"));
+        return Err(wrong("the body", "an object of kind DeleteOptions"));
     }
     if part("/preconditions").is_some_and(|part| !part.is_object()) {
         return Err(wrong("/preconditions", "an object"));
     }
     let grace = match part("/gracePeriodSeconds") {
         None => writing.asked.grace_period_seconds,
-        Some(grace) => Some(grace.as_i64().ok_or_else(|| wrong("/gracePeriodSeconds", "a whole number"))?),
+        Some(grace) => Some(grace.as_i64().ok_or_else(|| wrong("/gracePeriodSeconds", "an integer"))?),
     };
     let mut write = writing.options();
     let words = part("/dryRun").map(|words| words.as_array().ok_or_else(|| wrong("/dryRun", "a list"))).transpose()?;
@@ -108,7 +111,7 @@ fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteR
     }
     let revision = match text("/preconditions/resourceVersion")?.as_str() {
         "" => 0,
-        digits => digits.parse().map_err(|_| Failure::bad_request(format!("no revision: {digits:?}")))?,
+        digits => digits.parse().map_err(|_| Failure::bad_request(format!("DeleteOptions: /preconditions/resourceVersion must be a string of digits, got {digits:?}")))?,
     };
     Ok(DeleteRequest {
         key: Some(key.to_wire()),

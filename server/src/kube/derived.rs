@@ -1,5 +1,8 @@
-//! What servers derive: nobody's to change. In Kubernetes a controller makes such an object anew as soon as somebody changed or
-//! deleted it; here it stays as it is, and the writer is answered as if that had happened.
+//! Writes to objects that the servers derive, which clients cannot change.
+//!
+//! In Kubernetes, a controller restores such an object as soon as a client changes or deletes it. Here the object is
+//! left untouched, and the client gets the response it would have got if the write had succeeded and then been
+//! reverted.
 
 use crate::api::authz::Verb;
 use crate::api::status;
@@ -15,23 +18,23 @@ use serde_json::Value;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// Something that servers derive.
+/// An object that the servers derive from other state.
 pub(super) struct Derived {
-    /// As an object.
+    /// The decoded object.
     pub object: ObjectRef,
-    /// As it is shown.
+    /// The object as the REST API returns it.
     pub shown: Value,
-    /// What it comes from, for who would change it.
+    /// Explains what the object is derived from, for the warning to a client that tries to change it.
     pub source: String,
 }
 
-/// What servers derive under this key. Pure.
+/// Returns the derived object at `key`, if there is one. Pure.
 pub(super) fn at(snapshot: &Snapshot, key: &Key) -> Option<Derived> {
     let record = |name: &str| snapshot.state.get(&Key::new(Kind::Endpoints, &key.namespace, name));
     match key.kind {
         Kind::Event if !snapshot.state.has(key) => {
             let object = happened::named(snapshot, key)?;
-            let source = "it tells of a change that was made".to_owned();
+            let source = "it is generated from the cluster's change history".to_owned();
             Some(Derived { shown: view::render(&object), object, source })
         }
         Kind::EndpointSlice => {
@@ -39,14 +42,14 @@ pub(super) fn at(snapshot: &Snapshot, key: &Key) -> Option<Derived> {
             let name = manifest::record_of_slice(&key.name)?;
             let object = Arc::new(manifest::decode(&shown).ok()?.object);
             let is_derived = record(name)?.as_endpoints()?.derived;
-            let source = if is_derived { of_selector(name) } else { format!("it is made of endpoints {name:?}") };
+            let source = if is_derived { of_selector(name) } else { format!("it is derived from endpoints {name:?}") };
             Some(Derived { object, shown, source })
         }
         Kind::Endpoints => {
             let object = record(&key.name)?;
             let source = match object.as_endpoints()? {
                 record if record.derived => of_selector(&key.name),
-                record if record.from_slices => "endpointslices give it".to_owned(),
+                record if record.from_slices => "it is derived from endpointslices".to_owned(),
                 _ => return None,
             };
             Some(Derived { shown: view::render(&object), object, source })
@@ -59,14 +62,16 @@ fn of_selector(service: &str) -> String {
     format!("it is derived from the selector of service {service:?}")
 }
 
-/// Whether an object is what a writer expects.
+/// Checks a write's preconditions, such as UID and revision, against an object.
 type Expectation<'a> = &'a (dyn Fn(&ObjectRef) -> Result<(), Rejection> + Send + Sync);
 
 impl Kube {
-    /// What stays although somebody wrote it, of a write that was refused.
+    /// Treats a rejected write to a derived object as if it had succeeded and been reverted, and returns the unchanged
+    /// object.
     ///
     /// # Errors
-    /// The refusal, if it has another reason; the expectation's, if that doesn't hold.
+    /// Returns `rejection` if the write was rejected for another reason, `NotFound` if there is no such object, or the
+    /// precondition's error if it fails.
     pub(super) async fn undone(
         &self,
         who: &Identity,
@@ -80,7 +85,7 @@ impl Kube {
         let snapshot = self.consensus.read().await.map_err(|error| status::unreadable(&error))?;
         let revision = snapshot.state.revision();
         let Some(derived) = at(&snapshot, key) else {
-            // A name that only rendered slices may have is refused, whether or not there is one.
+            // Writes to names reserved for rendered slices are rejected even if no such slice exists.
             let is_there = snapshot.state.has(key);
             return Err(if is_there { refused } else { status::not_found(key, revision) });
         };
@@ -96,7 +101,7 @@ mod tests {
     use fairlead_proto::v1::{Endpoints, ObjectMeta};
 
     #[test]
-    fn what_servers_derive_is_told_from_what_somebody_wrote() {
+    fn distinguishes_derived_from_client_written_objects() {
         let mut world = World::newest();
         let selecting = |spec: &mut fairlead_proto::v1::ServiceSpec| {
             spec.selector = [("app".to_owned(), "web".to_owned())].into();
@@ -112,7 +117,7 @@ mod tests {
         let of_web = Some(r#"it is derived from the selector of service "web""#.to_owned());
         assert_eq!(source(Kind::Endpoints, "web"), of_web);
         assert_eq!(source(Kind::Endpoints, "db"), None);
-        assert_eq!(source(Kind::Endpoints, "vm").as_deref(), Some("endpointslices give it"));
+        assert_eq!(source(Kind::Endpoints, "vm").as_deref(), Some("it is derived from endpointslices"));
         assert_eq!(source(Kind::EndpointSlice, "vm-1"), None);
         assert_eq!(source(Kind::Service, "web"), None);
         let rendered = |name: &str| {
@@ -121,7 +126,7 @@ mod tests {
             slices[0]["metadata"]["name"].as_str().unwrap().to_owned()
         };
         assert_eq!(source(Kind::EndpointSlice, &rendered("web")), of_web);
-        assert_eq!(source(Kind::EndpointSlice, &rendered("db")).as_deref(), Some(r#"it is made of endpoints "db""#));
+        assert_eq!(source(Kind::EndpointSlice, &rendered("db")).as_deref(), Some(r#"it is derived from endpoints "db""#));
         let events = happened::events(&world.snapshot, world.snapshot.state.revision());
         for event in events.filter(|event| event.metadata().namespace == "default") {
             let derived = at(&world.snapshot, &event.key()).unwrap();

@@ -1,44 +1,44 @@
-//! What a client is told when it asks what is served: `/api`, `/apis` and below, the same in one document (aggregated
-//! discovery, KEP-3352), and `/version`. Pure: made from the table of kinds alone.
+//! API discovery: the legacy documents under `/api` and `/apis`, their aggregated form (KEP-3352), and `/version`.
+//! Pure: everything is generated from the table of kinds.
 //!
-//! Law: the legacy documents and the aggregated ones say the same of each kind, its verbs and its parts.
+//! Invariant: the legacy and aggregated documents agree on every kind, its verbs and its subresources.
 
 use serde_json::{Map, Value, json};
 
 use crate::kube::kinds::{Kind, Subresource, group_version, group_versions, kinds};
 
-/// The content type of an aggregated answer; a client that names it in `Accept` gets [`aggregated_core`] or
+/// The content type of aggregated discovery. A client that lists it in `Accept` gets [`aggregated_core`] or
 /// [`aggregated_groups`] (KEP-3352).
 pub const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
-/// Who serves, for `/version`.
+/// Build information reported at `/version`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Build<'a> {
-    /// "v1.37.0+fairlead": clients read the Kubernetes version that they may expect from it.
+    /// A version such as "v1.37.0+fairlead". Clients parse it to learn which Kubernetes version to expect.
     pub git_version: &'a str,
-    /// Commit of the source, or "".
+    /// The source commit, or empty.
     pub git_commit: &'a str,
-    /// RFC 3339 time, or "".
+    /// The build time in RFC 3339 format, or empty.
     pub build_date: &'a str,
-    /// "linux/amd64".
+    /// The platform, such as "linux/amd64".
     pub platform: &'a str,
 }
 
-/// `/api`: APIVersions. `address` is what a client of any address reaches the server at: "host:port".
+/// Returns the `APIVersions` document for `/api`. `address` is the "host:port" advertised to all clients.
 #[must_use]
 pub fn api_versions(address: &str) -> Value {
     let by_client = json!([{ "clientCIDR": "0.0.0.0/0", "serverAddress": address }]);
     json!({ "kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": by_client })
 }
 
-/// `/apis`: APIGroupList.
+/// Returns the `APIGroupList` for `/apis`.
 #[must_use]
 pub fn api_groups() -> Value {
     let groups: Vec<_> = named_groups().into_iter().map(|(group, versions)| group_entry(group, &versions)).collect();
     json!({ "kind": "APIGroupList", "apiVersion": "v1", "groups": groups })
 }
 
-/// `/apis/GROUP`: APIGroup; `None`: no such group.
+/// Returns the `APIGroup` for `/apis/GROUP`, or `None` if the group is not served.
 #[must_use]
 pub fn api_group(group: &str) -> Option<Value> {
     let (_, versions) = named_groups().into_iter().find(|(name, _)| *name == group)?;
@@ -49,7 +49,8 @@ pub fn api_group(group: &str) -> Option<Value> {
     Some(Value::Object(document))
 }
 
-/// `/api/v1` (group "") and `/apis/GROUP/VERSION`: APIResourceList; `None`: no such group or version.
+/// Returns the `APIResourceList` for `/api/v1` (group "") or `/apis/GROUP/VERSION`, or `None` if that group version is
+/// not served.
 #[must_use]
 pub fn api_resources(group: &str, version: &str) -> Option<Value> {
     let of = of_group_version(group, version);
@@ -68,19 +69,20 @@ pub fn api_resources(group: &str, version: &str) -> Option<Value> {
     })
 }
 
-/// `/api`, aggregated: the core group alone.
+/// Returns the aggregated document for `/api`, which covers only the core group.
 #[must_use]
 pub fn aggregated_core() -> Value {
     aggregated(vec![aggregated_group("", &["v1"])])
 }
 
-/// `/apis`, aggregated: every other group.
+/// Returns the aggregated document for `/apis`, which covers all other groups.
 #[must_use]
 pub fn aggregated_groups() -> Value {
     aggregated(named_groups().into_iter().map(|(group, versions)| aggregated_group(group, &versions)).collect())
 }
 
-/// `/version` (`k8s.io/apimachinery/pkg/version` Info). The Kubernetes version whose API is served is 1.37.
+/// Returns the `/version` document (`Info` in `k8s.io/apimachinery/pkg/version`). The server implements the API of
+/// Kubernetes 1.37.
 #[must_use]
 pub fn version(build: &Build) -> Value {
     json!({
@@ -96,7 +98,7 @@ pub fn version(build: &Build) -> Value {
     })
 }
 
-/// Every group but the core one, with its versions, the preferred one first.
+/// Returns every group except the core group, each with its versions, preferred version first.
 fn named_groups() -> Vec<(&'static str, Vec<&'static str>)> {
     let mut groups: Vec<(&str, Vec<&str>)> = Vec::new();
     for (group, version) in group_versions().into_iter().filter(|(group, _)| !group.is_empty()) {
@@ -140,7 +142,7 @@ fn legacy_part(kind: &Kind, part: &Subresource) -> Value {
     })
 }
 
-/// Short names and categories, which are left out where there are none.
+/// Adds `shortNames` and `categories` to `row`, omitting empty lists.
 fn add_lists(row: &mut Value, kind: &Kind) {
     for (name, list) in [("shortNames", kind.short_names), ("categories", kind.categories)] {
         if let (Some(row), false) = (row.as_object_mut(), list.is_empty()) {
@@ -202,7 +204,7 @@ mod tests {
         lists.map(|list| serde_json::from_value(list).unwrap()).collect()
     }
 
-    /// (group version, plural/part, namespaced, kind, verbs, short names, categories)
+    /// Tuples of (group version, plural or plural/subresource, namespaced, kind, verbs, short names, categories).
     type Said = BTreeSet<(String, String, bool, String, String, String, String)>;
 
     fn legacy() -> Said {
@@ -249,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_say_the_same() {
+    fn legacy_and_aggregated_discovery_agree() {
         let mut said = Said::new();
         aggregated_said(&aggregated_core(), &mut said);
         aggregated_said(&aggregated_groups(), &mut said);
@@ -258,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_documents_are_of_the_types_that_clients_decode() {
+    fn documents_decode_as_kubernetes_types() {
         let versions: APIVersions = serde_json::from_value(api_versions("10.0.0.1:6443")).unwrap();
         assert_eq!(versions.versions, ["v1"]);
         assert_eq!(versions.server_address_by_client_cidrs[0].server_address, "10.0.0.1:6443");
@@ -271,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_has_no_document() {
+    fn unknown_groups_and_versions_have_no_document() {
         assert_eq!(api_group("apps"), None);
         assert_eq!(api_group(""), None);
         assert_eq!(api_resources("discovery.k8s.io", "v1beta1"), None);
@@ -279,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_told_of_as_kubernetes_does() {
+    fn service_entry_matches_kubernetes() {
         let document = aggregated_core();
         let core = &document["items"][0];
         assert_eq!(core["metadata"], json!({ "creationTimestamp": null }));
@@ -301,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_what_was_given() {
+    fn version_reports_build_info() {
         let build =
             Build { git_version: "v1.37.0+fairlead", git_commit: "c0", build_date: "", platform: "linux/amd64" };
         let said: Info = serde_json::from_value(version(&build)).unwrap();

@@ -1,4 +1,4 @@
-//! Documents about the API itself: versions, discovery, schemas. Pure.
+//! Routes requests for documents that describe the API itself: version, discovery and OpenAPI schemas. Pure.
 
 use crate::kube::accept::{self, Endpoint, Wanted};
 use crate::kube::answer::Answer;
@@ -7,15 +7,15 @@ use crate::kube::{discovery, kinds, openapi};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-/// The document at a path.
+/// Returns the document at the path `segments`.
 ///
 /// # Errors
-/// 404: there is none; 406: it can't be had in any form that is accepted.
+/// Returns 404 if there is no such document, and 406 if it is not available in any accepted format.
 pub(super) fn answer(segments: &[String], accepted: &str) -> Result<Answer, Failure> {
     let words: Vec<&str> = segments.iter().map(String::as_str).collect();
     let found: Option<Value> = match words.as_slice() {
         [] => Some(paths()),
-        // Indented, as kube-apiserver has it: people look at it.
+        // Indented, as in kube-apiserver, because people often read it directly.
         ["version"] => return Ok(Answer::json(&discovery::version(&build())).pretty()),
         ["api" | "apis"] if aggregated(accepted)? => {
             let core = words == ["api"];
@@ -40,7 +40,7 @@ pub(super) fn answer(segments: &[String], accepted: &str) -> Result<Answer, Fail
     found.map(|document| Answer::json(&document)).ok_or_else(Failure::no_such_path)
 }
 
-/// Where there is something, for people who look.
+/// Returns the document served at `/`, which lists the available paths.
 fn paths() -> Value {
     let groups = kinds::group_versions().into_iter();
     let mut paths: Vec<String> =
@@ -52,7 +52,7 @@ fn paths() -> Value {
     json!({"paths": paths})
 }
 
-/// Clients read which Kubernetes' behaviour they may expect.
+/// Returns this build's information. Clients infer from its version which Kubernetes behaviour to expect.
 fn build() -> discovery::Build<'static> {
     discovery::Build {
         git_version: concat!("v1.37.0+fairlead-", env!("CARGO_PKG_VERSION")),
@@ -66,7 +66,7 @@ fn aggregated(accepted: &str) -> Result<bool, Failure> {
     Ok(accept::wanted(accepted, Endpoint::Discovery)? == Wanted::AggregatedDiscoveryV2)
 }
 
-/// The second version of the schemas: old clients read it, as protobuf.
+/// Returns the OpenAPI v2 document, as JSON or as the protobuf that older clients read.
 fn openapi_v2(accepted: &str) -> Result<Answer, Failure> {
     if accept::wanted(accepted, Endpoint::OpenApiV2)? == Wanted::OpenApiV2Protobuf {
         let mut answer = Answer::bytes(Bytes::from_static(openapi::v2_protobuf()));

@@ -1,4 +1,4 @@
-//! What goes wrong, as Kubernetes' `Status` objects: code, reason, message, details. Pure.
+//! Errors of the REST API, represented as Kubernetes `Status` objects. Pure.
 
 use crate::kube::accept::NotAcceptable;
 use crate::kube::{kinds, patch};
@@ -8,59 +8,59 @@ use fairlead_proto::v1::{FieldProblem, Kind, Problem};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
-/// A refusal.
+/// A failed request, with the contents of its `Status` response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Failure {
-    /// HTTP's.
+    /// The HTTP status code.
     pub code: u16,
-    /// Kubernetes' reason, such as `NotFound`.
+    /// The machine-readable Kubernetes reason, such as `NotFound`.
     pub reason: String,
-    /// For people.
+    /// The human-readable description.
     pub message: String,
-    /// Whom it is about, what causes it.
+    /// The `details` of the `Status`: the affected object, the causes and any retry delay.
     pub details: Box<Map<String, Value>>,
-    /// A token by which a list may go on all the same; mostly empty.
+    /// The `continue` token with which an expired list can proceed at the cost of consistency. Usually empty.
     pub token: String,
 }
 
 impl Failure {
-    /// Without details.
+    /// Creates a failure without details.
     #[must_use]
     pub fn new(code: u16, reason: &str, message: impl Into<String>) -> Self {
         Self { code, reason: reason.to_owned(), message: message.into(), details: Box::default(), token: String::new() }
     }
 
-    /// The request makes no sense.
+    /// Creates a 400 failure for a malformed request.
     #[must_use]
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::new(400, "BadRequest", message)
     }
 
-    /// Nobody calls, or somebody whose token is not good: which, Kubernetes doesn't say.
+    /// Creates a 401 failure for missing or invalid credentials. Like Kubernetes, it does not reveal which.
     #[must_use]
     pub fn unauthorized() -> Self {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// Nothing is served at this path.
+    /// Creates a 404 failure for a path that is not served.
     #[must_use]
     pub fn no_such_path() -> Self {
         Self::new(404, "NotFound", "the server could not find the requested resource")
     }
 
-    /// The resource has no such verb.
+    /// Creates a 405 failure for a verb that the resource does not support.
     #[must_use]
     pub fn no_such_verb() -> Self {
         Self::new(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
     }
 
-    /// Nothing that is accepted can be had.
+    /// Creates a 406 failure for a request that accepts no available format.
     #[must_use]
     pub fn not_acceptable(message: impl Into<String>) -> Self {
         Self::new(406, "NotAcceptable", message)
     }
 
-    /// The body's type isn't understood.
+    /// Creates a 415 failure for an unsupported `Content-Type`. `accepted` lists the supported types.
     #[must_use]
     pub fn media_type(accepted: &str) -> Self {
         let message =
@@ -68,7 +68,8 @@ impl Failure {
         Self::new(415, "UnsupportedMediaType", message)
     }
 
-    /// A parameter is wrong; `options` is what Kubernetes calls those of the request, such as `ListOptions`.
+    /// Creates a 422 failure for an invalid request option. `options` is the Kubernetes kind of the request's options,
+    /// such as `ListOptions`.
     #[must_use]
     pub fn invalid_options(options: &str, problem: &Invalid) -> Self {
         let mut failure = Self::new(422, "Invalid", format!("{options}.meta.k8s.io \"\" is invalid: {problem}"));
@@ -78,14 +79,14 @@ impl Failure {
         failure
     }
 
-    /// Whoever asks should do so again after some seconds.
+    /// Tells the client to retry after `seconds`.
     #[must_use]
     pub fn retry_after(mut self, seconds: u32) -> Self {
         self.details.insert("retryAfterSeconds".into(), seconds.into());
         self
     }
 
-    /// The refusal as a `Status` object (meta/v1).
+    /// Renders the failure as a meta/v1 `Status` object.
     #[must_use]
     pub fn status(&self) -> Value {
         let mut status = json!({
@@ -103,7 +104,8 @@ impl Failure {
     }
 }
 
-/// A patch that isn't applied. Older clients print nothing of a 422 but its causes.
+/// Converts a rejected patch to a [`Failure`]. A 422 always includes a cause, because older clients print only its
+/// causes.
 #[must_use]
 pub fn refused_patch(resource: &kinds::Kind, name: &str, refused: patch::Refused) -> Failure {
     let reason = match refused.code {
@@ -122,7 +124,7 @@ pub fn refused_patch(resource: &kinds::Kind, name: &str, refused: patch::Refused
     failure
 }
 
-/// The Status of a deletion that is done.
+/// Returns the `Status` object for a successful deletion.
 #[must_use]
 pub fn success(key: &Key, uid: &str) -> Value {
     let mut details = json!({"name": key.name, "kind": key.kind.plural(), "uid": uid});
@@ -132,7 +134,7 @@ pub fn success(key: &Key, uid: &str) -> Value {
     json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details})
 }
 
-/// HTTP's code for one of Kubernetes' reasons (apimachinery's meta/v1 StatusReason).
+/// Returns the HTTP status code for a Kubernetes reason (`StatusReason` in apimachinery's meta/v1).
 fn code(reason: &str) -> u16 {
     match reason {
         "BadRequest" => 400,
@@ -156,7 +158,7 @@ impl From<NotAcceptable> for Failure {
     }
 }
 
-/// What the servers' own errors are here: their detail has Kubernetes' reason already.
+/// Converts a gRPC error. Its [`Problem`] details, if present, already carry the Kubernetes reason.
 impl From<tonic::Status> for Failure {
     fn from(status: tonic::Status) -> Self {
         let problem = Problem::decode(status.details()).unwrap_or_default();
@@ -181,7 +183,8 @@ impl From<tonic::Status> for Failure {
             failure.details.insert("causes".into(), problem.causes.iter().map(cause).collect());
         }
         match failure.code {
-            // Clients send a request again by themselves when they are told when: a write that may have happened is not to be.
+            // Clients retry automatically when given a delay, and a write that may have been executed must not be
+            // repeated.
             _ if problem.unknown_outcome => failure,
             503 | 504 | 429 => failure.retry_after(1),
             _ => failure,
@@ -197,7 +200,7 @@ fn cause(problem: &FieldProblem) -> Value {
     cause
 }
 
-/// No such object of a resource.
+/// Creates a 404 failure for a missing object.
 #[must_use]
 pub fn not_found(resource: &kinds::Kind, name: &str) -> Failure {
     let (group, plural) = (resource.group, resource.plural);
@@ -205,7 +208,8 @@ pub fn not_found(resource: &kinds::Kind, name: &str) -> Failure {
     about((group, plural), name, Failure::new(404, "NotFound", message))
 }
 
-/// What somebody may not do, in the words of apiserver's `forbiddenMessage`. `place`: API group and namespace.
+/// Describes a denied action in the wording of apiserver's `forbiddenMessage`. `location` is the API group and
+/// namespace.
 #[must_use]
 pub fn cannot(who: &Identity, (verb, resource): (&str, &str), place: (&str, &str)) -> String {
     let (group, namespace) = place;
@@ -214,7 +218,7 @@ pub fn cannot(who: &Identity, (verb, resource): (&str, &str), place: (&str, &str
     format!("User {:?} cannot {verb} resource {resource:?} in API group {group:?} {scope}", who.username())
 }
 
-/// Somebody may not do that. `resource`: its API group and plural; `name`: empty for a collection.
+/// Creates a 403 failure. `resource` is the API group and plural; `name` is empty for a collection.
 #[must_use]
 pub fn forbidden(resource: (&str, &str), name: &str, why: &str) -> Failure {
     let which = if name.is_empty() { String::new() } else { format!(" {name:?}") };
@@ -222,12 +226,12 @@ pub fn forbidden(resource: (&str, &str), name: &str, why: &str) -> Failure {
     about(resource, name, Failure::new(403, "Forbidden", message))
 }
 
-/// A resource as Kubernetes writes it: `endpointslices.discovery.k8s.io`.
+/// Returns a resource's group-qualified name, such as `endpointslices.discovery.k8s.io`.
 fn qualified((group, plural): (&str, &str)) -> String {
     if group.is_empty() { plural.to_owned() } else { format!("{plural}.{group}") }
 }
 
-/// With what it is about in its details.
+/// Adds the affected object's name, group and resource to the details of `failure`.
 fn about((group, plural): (&str, &str), name: &str, mut failure: Failure) -> Failure {
     for (field, value) in [("name", name), ("group", group), ("kind", plural)] {
         if !value.is_empty() {
@@ -237,7 +241,7 @@ fn about((group, plural): (&str, &str), name: &str, mut failure: Failure) -> Fai
     failure
 }
 
-/// An object of this name is there already.
+/// Creates a 409 failure for a name that is already in use.
 #[must_use]
 pub fn already_exists(resource: &kinds::Kind, name: &str) -> Failure {
     let missing = not_found(resource, name);
@@ -251,7 +255,7 @@ mod tests {
     use crate::api::status;
 
     #[test]
-    fn a_refusal_is_kubernetes_status() {
+    fn converts_grpc_errors_to_kubernetes_status() {
         let key = Key::new(Kind::Service, "default", "web");
         let failure = Failure::from(status::not_found(&key, 7));
         assert_eq!(
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_repeat_a_write_that_may_have_happened() {
+    fn omits_retry_after_for_unknown_outcome() {
         use crate::raft::ProposeError;
         let unknown = Failure::from(status::not_decided(&ProposeError::Unknown("cut off".into())));
         assert_eq!((unknown.code, unknown.details.get("retryAfterSeconds")), (504, None));
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_without_a_detail_still_has_a_reason() {
+    fn derives_reason_from_grpc_code_without_details() {
         let failure = Failure::from(tonic::Status::unavailable("stopping"));
         assert_eq!((failure.code, failure.reason.as_str()), (503, "ServiceUnavailable"));
         assert_eq!(Failure::from(tonic::Status::internal("x")).code, 500);

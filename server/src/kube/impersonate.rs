@@ -1,4 +1,4 @@
-//! `kubectl --as`: whoever may do everything may ask as somebody else, with that one's roles only. Pure.
+//! Impersonation (`kubectl --as`): a cluster-wide admin can act as another user, with only that user's roles. Pure.
 
 use crate::api::authz::{self, Verb};
 use crate::kube::failure::{self, Failure};
@@ -9,18 +9,19 @@ use axum::http::HeaderMap;
 
 const USER: &str = "impersonate-user";
 const GROUP: &str = "impersonate-group";
-/// Every header of impersonation begins so.
+/// The prefix shared by all impersonation headers.
 const PREFIX: &str = "impersonate-";
 
-/// As whom a request is done: who sent it, unless it names another.
+/// Returns the identity that a request runs as: the impersonated user if there is one, and otherwise `caller`.
 ///
 /// # Errors
-/// 403 for who may not do everything itself, 400 if no user is named.
+/// Returns 403 if the caller is not a cluster-wide admin, and 400 if the impersonation headers are malformed or name no
+/// user.
 pub(super) fn acting(state: &State, who: &Identity, headers: &HeaderMap) -> Result<Identity, Failure> {
     if !headers.keys().any(|name| name.as_str().starts_with(PREFIX)) {
         return Ok(who.clone());
     }
-    let unreadable = || Failure::bad_request("the headers of impersonation are not text");
+    let unreadable = || Failure::bad_request("impersonation headers must contain only printable ASCII characters");
     let text = |value: &axum::http::HeaderValue| value.to_str().map(str::to_owned).map_err(|_| unreadable());
     let name = headers.get(USER).map(text).transpose()?.filter(|name| !name.is_empty());
     let name = name.ok_or_else(|| Failure::bad_request("requested impersonation without impersonating a user"))?;
@@ -46,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_do_everything_may_ask_as_anybody_and_nobody_else_may() {
+    fn only_admins_can_impersonate() {
         let (root, bob) = (Identity::user("root", vec![ADMINS.into()]), Identity::user("bob", Vec::new()));
         assert_eq!(asked(&bob, &[]), Ok(bob.clone()));
         let as_ann = asked(&root, &[(USER, "ann"), (GROUP, "ops"), (GROUP, "dev")]).unwrap();
@@ -58,7 +59,7 @@ mod tests {
         let (code, message) = asked(&bob, &[(USER, "root")]).unwrap_err();
         let expected = "users \"root\" is forbidden: User \"bob\" cannot impersonate resource \"users\" in API group \"\" at the cluster scope";
         assert!(code == 403 && message.starts_with(expected), "{message}");
-        // Never as itself with more groups, nor by a header that is passed over.
+        // Impersonation headers without a user are rejected. They never add groups to the caller and are never ignored.
         assert_eq!(asked(&root, &[(GROUP, "ops")]).unwrap_err().0, 400);
         assert_eq!(asked(&bob, &[("impersonate-extra-scopes", "all")]).unwrap_err().0, 400);
     }

@@ -1,4 +1,5 @@
-//! Nodes' leases, as Kubernetes shows them: made from what nodes said last, for heartbeats stay in servers' memory. Pure.
+//! Node leases as Kubernetes `Lease` objects. Heartbeats are held only in the servers' memory, so the objects are
+//! synthesized from each node's last heartbeat. Pure.
 
 use crate::kube::read::Made;
 use crate::kube::table::Of;
@@ -6,12 +7,12 @@ use crate::machine::Snapshot;
 use fairlead_proto::v1::NodeProgress;
 use serde_json::json;
 
-/// Where Kubernetes keeps them.
+/// The namespace in which Kubernetes stores node leases.
 const NAMESPACE: &str = "kube-node-lease";
-/// Kubernetes' default, seconds.
+/// Kubernetes' default node lease duration.
 const DURATION_SECONDS: u32 = 40;
 
-/// A lease for each node.
+/// Returns one `Lease` for each node.
 #[must_use]
 pub fn made(snapshot: &Snapshot, nodes: &[NodeProgress], now_ms: u64) -> Made {
     let revision = snapshot.state.revision();
@@ -34,7 +35,7 @@ mod tests {
     use crate::machine::tests::World;
 
     #[test]
-    fn a_node_renewed_its_lease_when_it_was_last_heard() {
+    fn renew_time_is_last_heartbeat() {
         let nodes = [NodeProgress { name: "n1".into(), silent_ms: 1_500, ..NodeProgress::default() }];
         let made = made(&World::new().snapshot, &nodes, 1_800_000_001_500);
         assert_eq!(made.items[0]["spec"]["renewTime"], "2027-01-15T08:00:00.000000Z");

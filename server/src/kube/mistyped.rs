@@ -1,13 +1,14 @@
-//! Values that are not of their field's type, in the words of Go's JSON decoder, as Kubernetes answers. Pure.
+//! Describes JSON type mismatches in the wording of Go's JSON decoder, as Kubernetes does. Pure.
 //!
-//! Only for what could not be decoded: the schema says less than the types do, so it names the fault and doesn't find it.
+//! Use this only after decoding has failed. The schema is less precise than the Rust types, so it can describe an error
+//! but cannot replace validation.
 
 use crate::kube::patch::text;
 use crate::kube::place::Place;
 use serde_json::Value;
 
-/// What is wrong with the first field of another type than the schema's: `json: cannot unmarshal string into Go struct field
-/// ServicePort.spec.ports.port of type int32`.
+/// Describes the first field whose type differs from the schema, for example `json: cannot unmarshal string into Go
+/// struct field ServicePort.spec.ports.port of type int32`.
 #[must_use]
 pub fn first(value: &Value, place: Place<'_>) -> Option<String> {
     below(value, place, ("", &mut Vec::new()))
@@ -21,7 +22,7 @@ fn below<'v>(value: &'v Value, place: Place<'_>, (owner, path): (&str, &mut Vec<
     match value {
         Value::Object(fields) => fields.iter().find_map(|(name, field)| {
             let inner = place.field(name)?;
-            // Keys of a map are no fields of a struct.
+            // Go's error path includes struct fields but not map keys.
             let is_named = place.says("properties").is_some_and(|named| named.get(name).is_some());
             if !is_named {
                 return below(field, inner, (owner, path));
@@ -39,7 +40,8 @@ fn below<'v>(value: &'v Value, place: Place<'_>, (owner, path): (&str, &mut Vec<
     }
 }
 
-/// What Go calls a value that doesn't fit; `None`: it does, or the type reads several.
+/// Returns Go's name for the kind of `value` if it does not match the schema. Returns `None` if it matches, or is one
+/// of several forms that the type accepts.
 fn unfit(value: &Value, place: Place<'_>) -> Option<String> {
     let word = |name: &str| place.says(name).and_then(Value::as_str).unwrap_or_default();
     let fits = match (word("type"), value) {
@@ -79,7 +81,7 @@ fn go_type(place: Place<'_>) -> String {
     }
 }
 
-/// A definition's name without its package.
+/// Returns the name of a schema definition without its package.
 fn short(place: Place<'_>) -> &str {
     place.name().and_then(|name| name.rsplit('.').next()).unwrap_or_default()
 }
@@ -95,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_field_of_another_type_is_named_as_go_does() {
+    fn describes_first_mismatch_like_go() {
         for (value, wanted) in [
             (json!({"spec": {"ports": [{"port": 80}, {"port": "80"}]}}), "string ServicePort.spec.ports.port int32"),
             (json!({"spec": {"ports": [{"port": 1.5}]}}), "number 1.5 ServicePort.spec.ports.port int32"),
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_type_reads_in_several_forms_fits() {
+    fn accepts_int_or_string_and_quantity_forms() {
         let ports = json!([{"port": 80, "targetPort": "http"}, {"port": 81, "targetPort": 80}]);
         assert_eq!(of("io.k8s.api.core.v1.Service", &json!({"spec": {"ports": ports}, "unknown": {"a": []}})), None);
         let node = json!({"status": {"capacity": {"cpu": 4, "memory": "1Gi"}}, "metadata": null});

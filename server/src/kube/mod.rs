@@ -1,9 +1,11 @@
-//! Kubernetes' REST API over the same state as the gRPC API: kubectl, client-go and whatever is built on it work against
-//! every server as they are. This room only translates: admission, authorization, audit and revisions are `api`'s.
+//! The Kubernetes REST API, served from the same state as the gRPC API. kubectl, client-go and tools built on them work
+//! unmodified against any server. This module only translates: admission, authorization, auditing and revisions are
+//! implemented in `api`.
 //!
-//! `request` (what is asked) → `impersonate` (as whom) → `read`, `watch`, `write`, `delete`, `review`, `document` → `answer`. The
-//! rest is pure: `view` (which resource shows what), `table`, `accept`, `patch`, `fields` (server-side apply), `openapi`, `discovery`,
-//! `protobuf`.
+//! A request is parsed (`request`), its effective identity is resolved (`impersonate`), and it is dispatched to `read`,
+//! `watch`, `write`, `delete`, `review` or `document`, which builds an [`ApiResponse`]. The supporting modules are
+//! pure: `view` (maps resources to stored objects), `table`, `accept`, `patch`, `fields` (server-side apply),
+//! `openapi`, `discovery` and `protobuf`.
 
 pub mod accept;
 pub mod answer;
@@ -61,14 +63,14 @@ use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-/// A body must be there within this.
+/// Time limit for receiving a request body.
 const BODY_WITHIN: Duration = Duration::from_secs(30);
-/// And one that nobody reads within this.
+/// Time limit for draining a request body that the handler did not read.
 const REST_WITHIN: Duration = Duration::from_secs(5);
-/// Of a body that is too long so many times the limit are read and dropped.
+/// An oversized body is read and discarded up to this multiple of the size limit.
 const DROPPED: usize = 16;
 
-/// The REST face of a server.
+/// The Kubernetes REST API of one server.
 pub struct Kube {
     objects: ObjectsService,
     consensus: Consensus,
@@ -76,12 +78,12 @@ pub struct Kube {
     rendered: Arc<Rendered>,
     busy: Arc<Busy>,
     bearers: Bearers,
-    /// Ends watches.
+    /// Cancelled to end all watches.
     cancel: CancellationToken,
 }
 
 impl Kube {
-    /// A face of these services; `cancel` ends its watches.
+    /// Creates the REST API on top of the given services. Cancelling `cancel` ends its watches.
     #[must_use]
     pub fn new(
         objects: ObjectsService,
@@ -93,7 +95,8 @@ impl Kube {
         Self { objects, consensus, nodes, rendered: Arc::default(), busy, bearers, cancel }
     }
 
-    /// Everything below `/api`, `/apis`, `/openapi` and `/version`; what is nowhere is answered as Kubernetes does.
+    /// Returns the router for everything under `/api`, `/apis`, `/openapi` and `/version`. Unknown paths get
+    /// Kubernetes' 404 `Status`.
     pub fn router(self) -> Router {
         Router::new().fallback(serve).with_state(Arc::new(self))
     }
@@ -147,13 +150,14 @@ fn refused(failure: Failure, headers: &HeaderMap) -> Response<Body> {
     response
 }
 
-/// The response to who sent these headers, if there is room for it to wait until it is taken.
+/// Builds the HTTP response for a client that sent `headers`, and counts its body against the in-flight limit until the
+/// client has read it. Fails with 429 if too many response bytes are already waiting to be read.
 async fn held(answer: Answer, headers: &HeaderMap, mut place: Place) -> Result<Response<Body>, Failure> {
     if !place.weigh(answer.body.len()) {
         return Err(too_many());
     }
     let response = if answer.is_long() {
-        // To compress it takes a while: not on the threads that everybody else runs on.
+        // Compression is slow, so keep it off the async worker threads.
         let headers = headers.clone();
         let compressed = tokio::task::spawn_blocking(move || answer.response(&headers)).await;
         compressed.map_err(|error| Failure::new(500, "InternalError", error.to_string()))?
@@ -163,7 +167,7 @@ async fn held(answer: Answer, headers: &HeaderMap, mut place: Place) -> Result<R
     Ok(response.map(|body| Body::new(Held::new(body, place))))
 }
 
-/// What kube-apiserver says of v1 Endpoints (KEP-4974).
+/// The deprecation warning that kube-apiserver sends for v1 Endpoints (KEP-4974).
 const ENDPOINTS_DEPRECATED: &str =
     "299 - \"v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice\"";
 
@@ -171,7 +175,7 @@ fn is_deprecated(path: &str) -> bool {
     matches!(request::path(path), Ok(Path::Objects(target)) if target.resource.kind == "Endpoints")
 }
 
-/// What a client gets.
+/// A handler's result: a complete response or a watch stream.
 enum Reply {
     Answer(Answer),
     Stream(Response<Body>),
@@ -228,7 +232,8 @@ impl Kube {
         Ok((verb, shaped(reply, (&asked, wanted))))
     }
 
-    /// A stream that ends when its watcher's token is good no longer.
+    /// Wraps a watch stream so that it ends with an `Unauthorized` event once the caller's bearer token is no longer
+    /// valid.
     fn while_good(&self, who: &Identity, stream: Response<Body>) -> Response<Body> {
         if who.token().is_none() {
             return stream;
@@ -272,7 +277,7 @@ impl Kube {
     }
 }
 
-/// The body of a write.
+/// Decodes the body of a write request according to its verb and media type.
 fn decoded(verb: &str, media_type: &str, bytes: &[u8]) -> Result<Noted, Failure> {
     match verb {
         "patch" if patch::Type::of_content_type(media_type).is_some() => body::json(bytes),
@@ -282,7 +287,8 @@ fn decoded(verb: &str, media_type: &str, bytes: &[u8]) -> Result<Noted, Failure>
     }
 }
 
-/// What roles don't allow, in Kubernetes' words, with the role that is missing as its reason. Other refusals name their object already.
+/// Rewrites an authorization failure in Kubernetes' wording, followed by the original message, which names the missing
+/// role. Other failures, including 403s that already name their object, are returned unchanged.
 fn denied(failure: Failure, who: &Identity, (verb, target): (&str, &Target)) -> Failure {
     if failure.code != 403 || !failure.details.is_empty() {
         return failure;
@@ -293,7 +299,7 @@ fn denied(failure: Failure, who: &Identity, (verb, target): (&str, &Target)) -> 
     failure::forbidden((group, plural), &target.name, &format!("{sentence}: {}", failure.message))
 }
 
-/// Kubernetes' verb of a request, if what it names has it.
+/// Maps a request to its Kubernetes verb. Fails with 405 if the target resource does not support that verb.
 fn verb(method: &Method, target: &Target, asked: &Asked) -> Result<&'static str, Failure> {
     let verb = match (method, target.name.is_empty()) {
         (&Method::GET, _) if asked.watch => "watch",
@@ -306,7 +312,7 @@ fn verb(method: &Method, target: &Target, asked: &Asked) -> Result<&'static str,
         (&Method::DELETE, false) => "delete",
         _ => return Err(Failure::no_such_verb()),
     };
-    // What is created, and what is deleted all at once, is of one namespace.
+    // For a namespaced resource, `create` and `deletecollection` require a namespace.
     if target.resource.namespaced && target.namespace.is_empty() && matches!(verb, "create" | "deletecollection") {
         return Err(Failure::no_such_verb());
     }
@@ -317,7 +323,7 @@ fn verb(method: &Method, target: &Target, asked: &Asked) -> Result<&'static str,
     if allowed { Ok(verb) } else { Err(Failure::no_such_verb()) }
 }
 
-/// An answer as YAML or indented, if that is wanted.
+/// Converts a buffered response to YAML or indented JSON if the client requested that.
 fn shaped(reply: Reply, (asked, wanted): (&Asked, Wanted)) -> Reply {
     match reply {
         Reply::Answer(answer) if wanted == Wanted::Yaml => Reply::Answer(answer.yaml()),
@@ -326,8 +332,8 @@ fn shaped(reply: Reply, (asked, wanted): (&Asked, Wanted)) -> Reply {
     }
 }
 
-/// A request's body. If it is answered without, the rest is read beside the answer, within bounds: a stream that is closed while
-/// its client still sends looks broken to it.
+/// A request body that is drained in the background, within size and time limits, if it is dropped unread. Closing the
+/// stream while the client is still sending would look like a transport error to the client.
 struct Unread(Option<Body>);
 
 impl Drop for Unread {
@@ -340,15 +346,15 @@ impl Drop for Unread {
 
 async fn read_body(body: Body) -> Result<Vec<u8>, Failure> {
     let read = tokio::time::timeout(BODY_WITHIN, read_within(body, body::MAX_BODY)).await;
-    read.map_err(|_| Failure::new(408, "Timeout", "the body did not come within 30 s"))?
+    read.map_err(|_| Failure::new(408, "Timeout", "timed out after 30s waiting for the request body"))?
 }
 
-/// Reads a body. Of one that is too long the rest is read, too, and dropped, as long as that is no abuse: many clients look for an
-/// answer only when they have sent everything.
+/// Reads a body of at most `limit` bytes. An oversized body is still read and discarded, up to [`DRAIN_FACTOR`] times
+/// the limit, because many clients read the response only after sending the whole request.
 async fn read_within(body: Body, most: usize) -> Result<Vec<u8>, Failure> {
     let (mut pieces, mut read, mut length) = (body.into_data_stream(), Vec::new(), 0_usize);
     while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| Failure::bad_request(format!("the body broke off: {error}")))?;
+        let piece = piece.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
         length = length.saturating_add(piece.len());
         if length <= most {
             read.extend_from_slice(&piece);
@@ -373,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resource_has_the_verbs_that_it_says_and_no_others() {
+    fn resolves_only_verbs_the_resource_supports() {
         let of = |method: Method, path: &str, query: &str| {
             let Path::Objects(target) = request::path(path).unwrap() else { panic!("{path}") };
             verb(&method, &target, &request::query(&method, query).unwrap()).map_err(|refused| refused.code)

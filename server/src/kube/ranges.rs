@@ -1,4 +1,4 @@
-//! The ranges that ClusterIPs come from, as a ServiceCIDR (KEP-1880): the cluster's setting, which nobody changes. Pure.
+//! The ClusterIP ranges as a read-only `ServiceCIDR` object (KEP-1880), synthesized from the cluster settings. Pure.
 
 use crate::kube::read::Made;
 use crate::kube::table::Of;
@@ -7,11 +7,11 @@ use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::Kind;
 use serde_json::json;
 
-/// The one ServiceCIDR, called as Kubernetes calls its first.
+/// Returns the cluster's only `ServiceCIDR`, named `kubernetes` like the default one in Kubernetes.
 #[must_use]
 pub fn made(snapshot: &Snapshot) -> Made {
     let (state, revision) = (&snapshot.state, snapshot.state.revision());
-    // That namespace is as old as the cluster, and stays.
+    // The default namespace is created with the cluster and never deleted, so it provides a stable creation time.
     let default = state.peek(&Key::new(Kind::Namespace, "", DEFAULT_NAMESPACE));
     let created = default.map(|namespace| namespace.metadata().creation_timestamp.clone()).unwrap_or_default();
     let range = json!({
@@ -35,13 +35,13 @@ mod tests {
     use crate::machine::tests::{World, put_with, service};
 
     #[test]
-    fn the_range_is_complete_and_stays_the_same_object() {
+    fn service_cidr_is_complete_and_stable() {
         let mut world = World::new();
         let before = made(&world.snapshot).items;
         let (metadata, ready) = (&before[0]["metadata"], &before[0]["status"]["conditions"][0]);
         assert_eq!(metadata["uid"], "cluster-servicecidr");
         assert!(metadata["creationTimestamp"].as_str().is_some_and(|at| at.starts_with("2023-11-")), "{metadata}");
-        // metav1.Condition requires all of them.
+        // metav1.Condition requires all of these fields.
         for field in ["type", "status", "lastTransitionTime", "reason", "message"] {
             assert!(ready[field].is_string(), "{field}");
         }

@@ -1,4 +1,4 @@
-//! get and list: one snapshot, selected, in the form that was asked for.
+//! The `get` and `list` verbs: select objects from one snapshot and render them in the negotiated format.
 
 use crate::api::authz::Verb;
 use crate::api::list::{self, Page, Unlisted};
@@ -20,7 +20,7 @@ use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// What a list shows, rendered.
+/// One page of a list, with its items already serialized.
 struct Items {
     bytes: Vec<Bytes>,
     revision: u64,
@@ -29,7 +29,7 @@ struct Items {
 }
 
 impl Kube {
-    /// The snapshot that a read of a revision sees.
+    /// Returns a snapshot that satisfies the query's `resourceVersion`.
     pub(super) async fn snapshot(&self, asked: &Asked) -> Result<Arc<Snapshot>, Failure> {
         match asked.revision {
             Revision::Newest => self.consensus.read().await.map_err(|error| status::unreadable(&error).into()),
@@ -38,12 +38,12 @@ impl Kube {
         }
     }
 
-    /// Whether somebody may see what a request names.
+    /// Checks that `identity` is allowed to read `target`.
     pub(super) fn may_read(&self, who: &Identity, view: View, target: &Target) -> Result<(), Failure> {
         Ok(self.objects.may(who, (Verb::Read, &read_key(view, target)))?)
     }
 
-    /// One object.
+    /// Returns one object.
     pub(super) async fn get(
         &self,
         who: &Identity,
@@ -71,16 +71,16 @@ impl Kube {
             (None, View::Own(_)) => None,
             (None, View::Slices) => own.and_then(|key| rendered_slice(&snapshot.state, &key)),
             (None, View::Addresses) => {
-                let wanted = format!("{}/{}", target.namespace, target.name);
+                let expected_key = format!("{}/{}", target.namespace, target.name);
                 let objects = snapshot.state.list(Kind::Service, "");
-                objects.flat_map(|object| view.render(&object)).find(|value| key_of(value) == wanted)
+                objects.flat_map(|object| view.render(&object)).find(|value| key_of(value) == expected_key)
             }
         };
         let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
         Ok(one(&found, (target, wanted), asked))
     }
 
-    /// A list, or a page of it.
+    /// Returns a list, or one page of it.
     pub(super) async fn list(
         &self,
         who: &Identity,
@@ -101,7 +101,7 @@ impl Kube {
                 let page = page_of(asked);
                 let rendered = self.rendered.clone();
                 let unselective = asked.labels.is_empty() && asked.fields.is_empty();
-                let _turn = self.objects.turn(who).await?;
+                let _permit = self.objects.turn(who).await?;
                 let listed = tokio::task::spawn_blocking(move || {
                     let listed = list::page(&snapshot, &selected.bases, &page)?;
                     let bytes = match view {
@@ -123,7 +123,8 @@ impl Kube {
         Ok(assembled(target, (wanted, form), &items))
     }
 
-    /// What is not made from objects: leases, from what nodes said last; ranges, from the cluster's settings.
+    /// Lists a resource that has no stored objects: Leases, built from node heartbeats, or ServiceCIDRs, built from the
+    /// cluster settings.
     pub(super) async fn made(&self, who: &Identity, target: &Target, asked: &Asked) -> Result<Made, Failure> {
         self.objects.may(who, (Verb::Read, &Key::new(Kind::Node, "", "")))?;
         let snapshot = self.snapshot(asked).await?;
@@ -143,27 +144,27 @@ impl Kube {
     }
 }
 
-/// What somebody must be allowed to read to see what a request names.
+/// Returns the key that a caller must be allowed to read in order to see `target`.
 pub(super) fn read_key(view: View, target: &Target) -> Key {
     match view.own() {
         Some(kind) if kind.is_namespaced() => Key::new(kind, &target.namespace, &target.name),
         Some(kind) => Key::new(kind, "", &target.name),
-        // Addresses are the whole cluster's.
+        // IPAddresses are cluster-scoped, so they require read access to Services in all namespaces.
         None => Key::new(Kind::Service, "", ""),
     }
 }
 
-/// Objects that are made for a reader.
+/// Objects that are synthesized on each read instead of being stored.
 pub struct Made {
-    /// As JSON.
+    /// The objects, as JSON.
     pub items: Vec<Value>,
-    /// As of this revision.
+    /// The revision of the snapshot they were built from.
     pub revision: u64,
-    /// Their table.
+    /// The table that displays them.
     pub table: table::Of,
 }
 
-/// What a request selects.
+/// Builds the selector for a request from its path and query.
 pub(super) fn selected(view: View, target: &Target, asked: &Asked) -> Result<Selected, Failure> {
     let selected = Selected::parse(view, &target.namespace, (&asked.labels, &asked.fields)).map_err(unlisted)?;
     Ok(selected.named(&target.name))
@@ -173,7 +174,8 @@ pub(super) fn unlisted(unlisted: Unlisted) -> Failure {
     status::unlisted(unlisted).into()
 }
 
-/// A page whose revision is forgotten: the answer has a token that goes on all the same, with what is there now.
+/// Converts the error from fetching a page. If the page's revision has been compacted, the failure includes a token
+/// that continues the list from the current state.
 fn expired(why: Unlisted, token: &str) -> Failure {
     match (why, list::inconsistent(token)) {
         (Unlisted::Compacted { .. }, Some(token)) if !token.is_empty() => {
@@ -196,7 +198,8 @@ fn page_of(asked: &Asked) -> Page {
     Page { limit: asked.limit, token: asked.token.clone(), at }
 }
 
-/// Things that several of are made of one object, among objects that are shown as they are.
+/// Renders the items of a view in which one stored object can yield several items. Objects that the view serves
+/// directly go through the cache; derived items are filtered by `selector`.
 fn others(selected: &Selected, (cache, form): (&Rendered, Form), objects: &[ObjectRef]) -> Vec<Bytes> {
     let view = selected.view;
     let one = |object: &ObjectRef| {
@@ -213,7 +216,7 @@ fn made_bytes(of: table::Of, form: Form, item: &Value) -> Bytes {
     rendered::bytes(of, form, item)
 }
 
-/// The form of an item for who wants this.
+/// Returns how each item must be rendered for a response in `format`.
 pub(super) fn form(wanted: Wanted, include: Include, now: i64) -> Form {
     match wanted {
         Wanted::Table { version } => Form::Row(include, version, now),
@@ -224,12 +227,12 @@ pub(super) fn form(wanted: Wanted, include: Include, now: i64) -> Form {
     }
 }
 
-/// This server's time, seconds since the epoch.
+/// Returns this server's current time in seconds since the Unix epoch.
 pub(super) fn seconds() -> i64 {
     i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX)
 }
 
-/// A single object, in the form that is wanted.
+/// Builds the response for a single object in the negotiated format.
 pub(super) fn one(value: &Value, (target, wanted): (&Target, Wanted), asked: &Asked) -> Answer {
     match wanted {
         Wanted::Table { version } => {
@@ -243,7 +246,7 @@ pub(super) fn one(value: &Value, (target, wanted): (&Target, Wanted), asked: &As
     }
 }
 
-/// Which table shows a resource.
+/// Returns the table that displays the target's resource.
 pub(super) fn table_of(target: &Target) -> table::Of {
     match (View::of(target.resource), target.resource.plural) {
         (Some(view), _) => view.table(),
@@ -261,7 +264,7 @@ fn table_bytes((of, version): (table::Of, Version), metadata: &Value, rows: &[By
     joined(&head, rows)
 }
 
-/// A list of bytes as a JSON array, after a head.
+/// Appends `items` to `prefix` as a JSON array and closes the enclosing object.
 fn joined(head: &str, items: &[Bytes]) -> Bytes {
     let length = items.iter().map(|item| item.len() + 1).sum::<usize>() + head.len() + 4;
     let mut text = Vec::with_capacity(length);

@@ -1,5 +1,5 @@
-//! What was rendered, as bytes, for whoever asks for the same: a revision is of one object only, so that view, form and
-//! revision name the bytes. Lists of an unchanged cluster, and all watchers of one form, share them.
+//! A cache of serialized objects. Each revision belongs to exactly one object, so view, format and revision identify
+//! the bytes. Lists of an unchanged cluster, and all watchers that use the same format, share them.
 
 use crate::kube::accept::Version;
 use crate::kube::table::{self, Include, Of};
@@ -10,28 +10,29 @@ use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Bytes of one generation; two are kept.
+/// Maximum size of one cache generation, in bytes. The cache holds two generations.
 const GENERATION: usize = 24 << 20;
-/// What an entry costs beside its bytes, about.
+/// Approximate bookkeeping cost of one entry, in bytes.
 const ENTRY: usize = 160;
 
-/// A form of something rendered.
+/// The format in which one item is serialized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Form {
-    /// The whole, as JSON.
+    /// The full object, as JSON.
     Whole,
-    /// Its metadata.
+    /// Only the metadata, as `PartialObjectMetadata`.
     Partial(Version),
-    /// A row of a table, as of some second: it tells an age.
+    /// A table row. Rows show ages, so the format includes the current time in seconds since the Unix epoch.
     Row(Include, Version, i64),
 }
 
-/// The cache.
+/// A size-limited cache of serialized objects, with two generations. Entries that are used again move to the young
+/// generation; the rest are dropped with the old one.
 #[derive(Default)]
 pub struct Rendered(Mutex<Generations>);
 
 type Key = (View, Form, u64);
-/// Of one object: the bytes of each thing that a view makes of it.
+/// The serialized items that a view produces from one stored object.
 type Parts = Arc<[Bytes]>;
 
 #[derive(Default)]
@@ -62,7 +63,8 @@ impl Generations {
 }
 
 impl Rendered {
-    /// What a view makes of objects, in a form, one after the other. Objects without a revision are rendered anew.
+    /// Returns the serialized items that `view` produces from `objects`, in order. Objects without a revision are never
+    /// cached.
     #[must_use]
     pub fn all(&self, (view, form): (View, Form), objects: &[ObjectRef]) -> Vec<Bytes> {
         let mut found: Vec<Option<Parts>> = {
@@ -87,7 +89,7 @@ impl Rendered {
     }
 }
 
-/// Something rendered, in a form.
+/// Serializes a rendered object in `format`.
 #[must_use]
 pub fn bytes(of: Of, form: Form, value: &Value) -> Bytes {
     let text = match form {
@@ -109,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_is_rendered_once_and_each_form_is_its_own() {
+    fn caches_each_format_separately() {
         let (cache, view) = (Rendered::default(), View::Own(Kind::Service));
         let objects = [service(1), service(2)];
         let first = cache.all((view, Form::Whole), &objects);
         let again = cache.all((view, Form::Whole), &objects);
         assert_eq!(first.len(), 2);
         for (one, other) in first.iter().zip(&again) {
-            assert_eq!(one.as_ptr(), other.as_ptr(), "shared");
+            assert_eq!(one.as_ptr(), other.as_ptr(), "cached bytes should be shared");
         }
         let rows = cache.all((view, Form::Row(Include::Metadata, Version::V1, 100)), &objects);
         assert!(rows[0].starts_with(b"{\"cells\":[\"s1\""), "{:?}", rows[0]);
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_holds_is_bounded_and_what_is_used_stays() {
+    fn limits_size_and_retains_used_entries() {
         let (cache, view) = (Rendered::default(), View::Own(Kind::Service));
         let kept = cache.all((view, Form::Whole), &[service(1)]);
         for round in 0..20_u64 {

@@ -1,5 +1,5 @@
-//! What a request asks for: its path and its query, as Kubernetes' API conventions have them. Pure; bounded by the head's
-//! size; whatever can't be understood is a refusal, never a guess.
+//! Parses request paths and queries according to the Kubernetes API conventions. Pure. The work is bounded by the size
+//! of the request head, and malformed input is rejected rather than guessed at.
 
 use crate::kube::failure::Failure;
 use crate::kube::fields;
@@ -10,37 +10,39 @@ use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::FieldValidation;
 use percent_encoding::percent_decode_str;
 
-/// What a path names.
+/// The object or collection that a request path refers to.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// The resource.
+    /// The resource type.
     pub resource: &'static kinds::Kind,
-    /// Empty: of all namespaces, or in none.
+    /// The namespace. Empty for all namespaces, or for a cluster-scoped resource.
     pub namespace: String,
-    /// Empty: all of them.
+    /// The object name. Empty for the whole collection.
     pub name: String,
-    /// `status`, or empty.
+    /// The subresource, such as `status`, or empty.
     pub subresource: String,
 }
 
-/// A path of the API.
+/// A parsed request path.
 #[derive(Clone, Debug)]
 pub enum Path {
-    /// Objects.
+    /// An object or a collection.
     Objects(Target),
-    /// A document about the API itself, by its segments.
+    /// The path segments of a document that describes the API itself, such as discovery or OpenAPI.
     Document(Vec<String>),
 }
 
-/// Understands a path: `/api/v1/namespaces/NS/services/NAME/status`, `/apis/GROUP/VERSION/…`, or a document's.
+/// Parses a path such as `/api/v1/namespaces/NS/services/NAME/status` or `/apis/GROUP/VERSION/…`. Paths that name no
+/// resource are returned as [`ApiPath::Document`].
 ///
 /// # Errors
-/// 404: nothing is there; 400: it isn't UTF-8 or tries tricks.
+/// Returns 404 for an unknown resource. Returns 400 if a segment is not UTF-8, is `.` or `..`, or contains `/`, `%` or
+/// NUL after decoding.
 pub fn path(raw: &str) -> Result<Path, Failure> {
     let mut segments = Vec::new();
     for segment in raw.split('/').filter(|segment| !segment.is_empty()) {
         let segment =
-            percent_decode_str(segment).decode_utf8().map_err(|_| Failure::bad_request("the path is not UTF-8"))?;
+            percent_decode_str(segment).decode_utf8().map_err(|_| Failure::bad_request("the request path is not valid UTF-8"))?;
         if segment.contains(['/', '\0', '%']) || segment == "." || segment == ".." {
             return Err(Failure::bad_request(format!("invalid path segment {segment:?}")));
         }
@@ -53,7 +55,7 @@ pub fn path(raw: &str) -> Result<Path, Failure> {
         _ => return Ok(Path::Document(segments)),
     };
     let (namespace, rest) = match rest {
-        // Namespaces are themselves objects; what is below one, except its subresources, is in it.
+        // These paths name a Namespace object or its subresources. Anything else under a namespace is a resource in it.
         ["namespaces", _] | ["namespaces", _, "status" | "finalize"] => ("", rest),
         ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (*namespace, rest),
         _ => ("", rest),
@@ -77,61 +79,61 @@ pub fn path(raw: &str) -> Result<Path, Failure> {
     Ok(Path::Objects(Target { resource, namespace, name, subresource }))
 }
 
-/// `resourceVersion` of a read.
+/// The `resourceVersion` parameter of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Revision {
-    /// The newest.
+    /// Unset: the latest revision, read linearizably.
     #[default]
     Newest,
-    /// "0": whatever this server has.
+    /// "0": this server's local state, which may be stale.
     Any,
-    /// This one, or a newer one.
+    /// This revision or a newer one.
     At(u64),
 }
 
-/// What a query asks for.
+/// The parsed query parameters of a request.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
-    /// `labelSelector`
+    /// The `labelSelector` parameter.
     pub labels: String,
-    /// `fieldSelector`
+    /// The `fieldSelector` parameter.
     pub fields: String,
-    /// `limit`; 0 = none.
+    /// The `limit` parameter: the page size, or 0 for no limit.
     pub limit: u32,
-    /// `continue`
+    /// The `continue` parameter: the token for the next page.
     pub token: String,
-    /// `resourceVersion`
+    /// The `resourceVersion` parameter.
     pub revision: Revision,
-    /// `resourceVersionMatch=Exact` or `NotOlderThan`.
+    /// The `resourceVersionMatch` parameter: `true` for `Exact`, `false` for `NotOlderThan`.
     pub exact: Option<bool>,
-    /// `watch`
+    /// The `watch` parameter.
     pub watch: bool,
-    /// `allowWatchBookmarks`
+    /// The `allowWatchBookmarks` parameter.
     pub bookmarks: bool,
-    /// `sendInitialEvents`
+    /// The `sendInitialEvents` parameter.
     pub initial_events: Option<bool>,
-    /// `timeoutSeconds`
+    /// The `timeoutSeconds` parameter, if positive.
     pub timeout_seconds: Option<u64>,
-    /// `dryRun=All`
+    /// Whether `dryRun=All` was given.
     pub dry_run: bool,
-    /// `fieldValidation`; warned of, if nothing is said.
+    /// The `fieldValidation` parameter. [`parse_query`] defaults it to `Warn`.
     pub validation: FieldValidation,
-    /// `fieldManager`
+    /// The `fieldManager` parameter.
     pub manager: String,
-    /// `force`
+    /// The `force` parameter of server-side apply.
     pub force: bool,
-    /// `includeObject`
+    /// The `includeObject` parameter of table requests.
     pub include: Include,
-    /// `gracePeriodSeconds`
+    /// The `gracePeriodSeconds` parameter of a delete.
     pub grace_period_seconds: Option<i64>,
-    /// `pretty`
+    /// The `pretty` parameter: whether to indent JSON.
     pub pretty: bool,
 }
 
-/// Understands a query; what Kubernetes doesn't know is left aside, as there.
+/// Parses a query string. Unknown parameters are ignored, as in Kubernetes.
 ///
 /// # Errors
-/// A value that makes no sense.
+/// Returns 400 or 422 for an invalid value or combination of parameters.
 pub fn query(method: &Method, raw: &str) -> Result<Asked, Failure> {
     let options = options_of(method);
     let mut asked = Asked { validation: FieldValidation::Warn, ..Asked::default() };
@@ -164,10 +166,10 @@ pub fn query(method: &Method, raw: &str) -> Result<Asked, Failure> {
     Ok(asked)
 }
 
-/// What reads ask for by a query, in Kubernetes' words.
+/// The Kubernetes kind of a read request's options.
 const LIST_OPTIONS: &str = "ListOptions";
 
-/// What Kubernetes calls the options that a method's query states.
+/// Returns the Kubernetes kind of the options in a request with this method.
 fn options_of(method: &Method) -> &'static str {
     match *method {
         Method::POST => "CreateOptions",
@@ -178,7 +180,7 @@ fn options_of(method: &Method) -> &'static str {
     }
 }
 
-/// Rules between parameters (k8s.io/apimachinery/pkg/apis/meta/internalversion/validation).
+/// Validates combinations of parameters (k8s.io/apimachinery/pkg/apis/meta/internalversion/validation).
 fn check(asked: &Asked) -> Result<(), Failure> {
     let forbidden = |field: &str, why: &str| Failure::invalid_options(LIST_OPTIONS, &Invalid::forbidden(field, why));
     if asked.watch {
@@ -222,15 +224,15 @@ fn number(name: &str, value: &str) -> Result<i64, Failure> {
     if value.is_empty() {
         return Ok(0);
     }
-    value.parse().map_err(|_| Failure::bad_request(format!("{name}: {value:?} is not a whole number")))
+    value.parse().map_err(|_| Failure::bad_request(format!("{name}: {value:?} is not an integer")))
 }
 
-/// As Kubernetes reads booleans of a query: there at all is true, except "false" and "0".
+/// Parses a boolean parameter, ignoring case. As in Kubernetes, a parameter without a value is true.
 fn flag(name: &str, value: &str) -> Result<bool, Failure> {
     match value.to_ascii_lowercase().as_str() {
         "" | "true" | "1" | "t" => Ok(true),
         "false" | "0" | "f" => Ok(false),
-        _ => Err(Failure::bad_request(format!("{name}: {value:?} is neither true nor false"))),
+        _ => Err(Failure::bad_request(format!("{name}: {value:?} must be true or false"))),
     }
 }
 
@@ -238,7 +240,7 @@ fn revision(value: &str) -> Result<Revision, Failure> {
     match value {
         "" => Ok(Revision::Newest),
         digits => digits.parse().map(|at| if at == 0 { Revision::Any } else { Revision::At(at) }).map_err(|_| {
-            let problem = Invalid::invalid("resourceVersion", value, "must be a revision, as digits");
+            let problem = Invalid::invalid("resourceVersion", value, "must be a non-negative integer");
             Failure::invalid_options(LIST_OPTIONS, &problem)
         }),
     }
@@ -255,10 +257,10 @@ fn matching(value: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Reads `dryRun`, of a query or of DeleteOptions.
+/// Parses a `dryRun` value from a query or from `DeleteOptions`.
 ///
 /// # Errors
-/// It isn't "All".
+/// Returns 422 for any value other than `All`.
 pub fn dry_run(options: &str, value: &str) -> Result<bool, Failure> {
     if value == "All" {
         return Ok(true);
@@ -306,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_names_objects_in_a_namespace_or_in_none() {
+    fn parses_namespaced_and_cluster_scoped_paths() {
         for (raw, wanted) in [
             ("/api/v1/services", ["services", "", "", ""]),
             ("/api/v1/namespaces/a/services", ["services", "a", "", ""]),
@@ -324,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_served_is_not_found_and_tricks_are_refused() {
+    fn rejects_unknown_and_unsafe_paths() {
         for raw in [
             "/api/v1/secrets",
             "/api/v2/services",
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn a_query_is_read_as_kubernetes_does() {
+    fn parses_queries_like_kubernetes() {
         let asked =
             get("labelSelector=a%3Db%2Cc&limit=5&resourceVersion=7&resourceVersionMatch=Exact&unknown=1&pretty=true")
                 .unwrap();
@@ -380,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_parameter_is_named_with_the_options_that_it_is_of_and_its_own_reason() {
+    fn invalid_parameter_reports_options_kind_field_and_reason() {
         let list = |field, reason| ("ListOptions", field, reason);
         for (method, raw, (options, field, reason)) in [
             (Method::GET, "resourceVersionMatch=Some", list("resourceVersionMatch", "FieldValueNotSupported")),

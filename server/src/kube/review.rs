@@ -1,4 +1,5 @@
-//! What somebody may do, as Kubernetes' reviews ask it: answered by the roles of `api::authz`. Pure.
+//! Kubernetes' self-subject reviews (`kubectl auth can-i` and `whoami`), evaluated against the roles in [`authz`].
+//! Pure.
 
 use crate::api::authz::{self, Role, Verb};
 use crate::kube::failure::Failure;
@@ -6,10 +7,10 @@ use crate::machine::State;
 use crate::pki::Identity;
 use serde_json::{Value, json};
 
-/// Where Kubernetes says by which credential somebody came (apiserver's pkg/authentication/user).
+/// The `extra` key under which Kubernetes reports the caller's credential (apiserver's pkg/authentication/user).
 const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
 
-/// Answers a review of somebody's own access; `None`: there is no such review.
+/// Evaluates a review of the caller's own access or identity. Returns `None` if `plural` is not a review resource.
 #[must_use]
 pub fn answer(state: &State, who: &Identity, (plural, given): (&str, Value)) -> Option<Result<Value, Failure>> {
     let answered = match plural {
@@ -18,12 +19,12 @@ pub fn answer(state: &State, who: &Identity, (plural, given): (&str, Value)) -> 
         "selfsubjectreviews" => subject,
         _ => return None,
     };
-    // The answer is what was given, with a status.
-    let Value::Object(_) = given else { return Some(Err(Failure::bad_request("the body is no object: a review is"))) };
+    // The response is the submitted object with a status added.
+    let Value::Object(_) = given else { return Some(Err(Failure::bad_request("the request body must be a review object"))) };
     Some(answered(state, who, given))
 }
 
-/// Which of our verbs one of Kubernetes' needs.
+/// Maps a Kubernetes verb to the [`Verb`] that it requires.
 fn verb(name: &str) -> Verb {
     match name {
         "get" | "list" | "watch" => Verb::Read,
@@ -80,7 +81,7 @@ fn rules(state: &State, who: &Identity, mut given: Value) -> Result<Value, Failu
     Ok(given)
 }
 
-/// What everybody may look at.
+/// Returns the rules for the non-resource paths that every user can read.
 fn looks() -> Value {
     json!([{"verbs": ["get"], "nonResourceURLs": ["/api", "/apis", "/healthz", "/livez", "/openapi/*", "/readyz", "/version"]}])
 }
@@ -102,7 +103,7 @@ mod tests {
     use fairlead_proto::internal::v1::{AccessRecord, Binding, PutAccess, access_record, command};
 
     #[test]
-    fn reviews_say_what_roles_allow() {
+    fn reviews_reflect_role_bindings() {
         let mut world = World::new();
         let binding = Binding { subject: "user:bob".into(), role: "viewer".into(), namespace: "team".into() };
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Binding(binding)) });
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_review_that_is_no_object_is_refused() {
+    fn rejects_non_object_review() {
         let state = State::default();
         for plural in ["selfsubjectreviews", "selfsubjectaccessreviews", "selfsubjectrulesreviews"] {
             for given in [json!([]), json!("x"), json!(5), json!(null)] {

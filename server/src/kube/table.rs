@@ -1,7 +1,9 @@
-//! Tables for people: `meta.k8s.io/v1 Table`, as the server prints objects for `kubectl get`. Pure.
+//! Server-side printing: renders objects as the `meta.k8s.io/v1` `Table` that `kubectl get` displays. Pure.
 //!
-//! Columns and cells are Kubernetes' (pkg/printers/internalversion/printers.go); descriptions of columns are in our own words.
-//! Laws: a row has a cell for each column, whatever the object lacks; a table depends on nothing but its arguments.
+//! Columns and cells match Kubernetes (pkg/printers/internalversion/printers.go); the column descriptions are our own.
+//!
+//! Invariants: a row has a cell for every column, whichever fields the object lacks, and a table depends only on its
+//! arguments.
 
 mod age;
 mod columns;
@@ -16,7 +18,7 @@ use serde_json::{Map, Value, json};
 pub use age::{age, human_duration};
 pub use columns::columns;
 
-/// What a table shows.
+/// The kind of object that a table displays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Of {
     /// Namespaces.
@@ -27,37 +29,37 @@ pub enum Of {
     Pod,
     /// Services.
     Service,
-    /// Endpoints, the older form.
+    /// Legacy v1 Endpoints.
     Endpoints,
     /// Events.
     Event,
-    /// Slices of endpoints.
+    /// EndpointSlices.
     EndpointSlice,
     /// Leases.
     Lease,
-    /// Ranges of service addresses.
+    /// ServiceCIDRs.
     ServiceCidr,
-    /// Addresses of services.
+    /// IPAddresses.
     IpAddress,
 }
 
-/// What each row shows of its object beside the cells (`includeObject`).
+/// How much of its object each row includes in addition to the cells (the `includeObject` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Include {
-    /// Nothing.
+    /// No object.
     None,
-    /// Its metadata, as `PartialObjectMetadata`.
+    /// The object's metadata, as `PartialObjectMetadata`.
     #[default]
     Metadata,
-    /// All of it.
+    /// The full object.
     Object,
 }
 
 impl Include {
-    /// From the parameter `includeObject`.
+    /// Parses the `includeObject` parameter.
     ///
     /// # Errors
-    /// It is none of them: a bad request, with this message (endpoints/handlers/response.go).
+    /// For an unknown value, returns Kubernetes' message for the 400 response (endpoints/handlers/response.go).
     pub fn parse(text: &str) -> Result<Self, String> {
         match text {
             "None" => Ok(Self::None),
@@ -71,22 +73,22 @@ impl Include {
     }
 }
 
-/// How a table is made.
+/// Options for [`render_table`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Shape {
-    /// The list's `resourceVersion`, `continue` and `remainingItemCount`; of one object, its `resourceVersion`.
+    /// The table's metadata: `resourceVersion`, plus `continue` and `remainingItemCount` for a list.
     pub metadata: Value,
-    /// What rows show of their objects.
+    /// How much of its object each row includes.
     pub include: Include,
-    /// Leaves the columns out, as all events of a watch do but the first.
+    /// Omits the column definitions, as every watch event after the first does.
     pub without_columns: bool,
-    /// The version that was asked for.
+    /// The requested `meta.k8s.io` version.
     pub version: Version,
-    /// Seconds since 1970; ages are of this instant.
+    /// The time that ages are relative to, in seconds since the Unix epoch.
     pub now: i64,
 }
 
-/// The table of some objects.
+/// Renders `objects` as a table.
 #[must_use]
 pub fn table<'a>(of: Of, objects: impl Iterator<Item = &'a Value>, shape: Shape) -> Value {
     let how = (shape.include, shape.version, shape.now);
@@ -100,7 +102,8 @@ pub fn table<'a>(of: Of, objects: impl Iterator<Item = &'a Value>, shape: Shape)
     })
 }
 
-/// An object's row: its cells, and what is shown of it beside them, at a time in seconds since 1970.
+/// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
+/// epoch.
 #[must_use]
 pub fn full_row(of: Of, object: &Value, (include, version, now): (Include, Version, i64)) -> Value {
     let mut full = Map::new();
@@ -119,7 +122,7 @@ pub fn full_row(of: Of, object: &Value, (include, version, now): (Include, Versi
     Value::Object(full)
 }
 
-/// The cells of an object's row, one for each column.
+/// Returns the cells of an object's row, one for each column.
 #[must_use]
 pub fn row(of: Of, object: &Value, now: i64) -> Vec<Value> {
     match of {
@@ -136,7 +139,7 @@ pub fn row(of: Of, object: &Value, now: i64) -> Vec<Value> {
     }
 }
 
-/// An object's metadata alone, as `PartialObjectMetadata`.
+/// Returns an object's metadata as `PartialObjectMetadata`.
 #[must_use]
 pub fn partial(object: &Value, version: Version) -> Value {
     let metadata = object.get("metadata").cloned().unwrap_or_else(|| json!({}));
@@ -145,18 +148,18 @@ pub fn partial(object: &Value, version: Version) -> Value {
 
 const NONE: &str = "<none>";
 
-/// A value below an object; null if it isn't there.
+/// Returns the value at `path`, or null if it is missing.
 fn at<'a>(object: &'a Value, path: &[&str]) -> &'a Value {
     const NULL: &Value = &Value::Null;
     path.iter().fold(object, |value, key| value.get(key).unwrap_or(NULL))
 }
 
-/// A string below an object; empty if it isn't there.
+/// Returns the string at `path`, or an empty string if it is missing.
 fn text<'a>(object: &'a Value, path: &[&str]) -> &'a str {
     at(object, path).as_str().unwrap_or_default()
 }
 
-/// A string below an object, or else another.
+/// Returns the string at `path`, or `fallback` if it is missing or empty.
 fn text_or<'a>(object: &'a Value, path: &[&str], other: &'a str) -> &'a str {
     Some(text(object, path)).filter(|text| !text.is_empty()).unwrap_or(other)
 }
@@ -165,12 +168,12 @@ fn number(object: &Value, path: &[&str]) -> i64 {
     at(object, path).as_i64().unwrap_or_default()
 }
 
-/// The items of a list below an object; none if it isn't there.
+/// Returns the array at `path`, or an empty slice if it is missing.
 fn list<'a>(object: &'a Value, path: &[&str]) -> &'a [Value] {
     at(object, path).as_array().map_or(&[], Vec::as_slice)
 }
 
-/// The strings of a list below an object.
+/// Returns the strings in the array at `path`.
 fn texts<'a>(object: &'a Value, path: &[&str]) -> Vec<&'a str> {
     list(object, path).iter().filter_map(Value::as_str).collect()
 }
@@ -179,12 +182,12 @@ fn name(object: &Value) -> Value {
     text(object, &["metadata", "name"]).into()
 }
 
-/// How old an object is.
+/// Returns the cell that shows an object's age.
 fn created(object: &Value, now: i64) -> Value {
     age(text(object, &["metadata", "creationTimestamp"]), now).into()
 }
 
-/// A condition's status by its type; empty if there is none.
+/// Returns the status of the condition of this type, or an empty string if there is none.
 fn condition<'a>(object: &'a Value, of: &str) -> &'a str {
     let found = list(object, &["status", "conditions"]).iter().find(|condition| text(condition, &["type"]) == of);
     found.map_or("", |condition| text(condition, &["status"]))

@@ -1,8 +1,10 @@
-//! Resources as renderings of the state: some are objects of it, some are made from them (slices of endpoints, addresses of
-//! services). Pure.
+//! Maps REST resources to the stored state. Some resources are stored objects; others are derived from them
+//! (EndpointSlices from Endpoints, IPAddresses from Services). Pure.
 //!
-//! Laws: what a view renders depends on the object alone, so that its revision names the rendering; a watch folded over
-//! `changed` is what a list at that revision shows; nothing rendered has the name of an object that the view shows as it is.
+//! Invariants:
+//! - A view's output depends only on the source object, so the object's revision identifies that output.
+//! - Applying the events from [`ViewSelector::events_for`] to a list yields the list at the later revision.
+//! - A derived item never has the same name as a stored object in the same view.
 
 use crate::api::list::{Selection, bounded};
 use crate::kube::kinds;
@@ -16,22 +18,22 @@ use fairlead_proto::v1::{Container, EventType, Kind, Object, Pod};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// A resource that is rendered from objects.
+/// How a REST resource is rendered from stored objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum View {
-    /// The objects themselves.
+    /// Stored objects of this kind, served directly.
     Own(Kind),
-    /// EndpointSlices: those that clients wrote as they are, and those of endpoints records.
+    /// EndpointSlices: those that clients wrote, and those derived from Endpoints records.
     Slices,
-    /// IPAddresses of a service.
+    /// IPAddresses, derived from the ClusterIPs of Services.
     Addresses,
 }
 
-/// The manager that made an IPAddress, as Kubernetes' label says it (pkg/registry/core/service/ipallocator).
+/// The value of an IPAddress's `managed-by` label, as in Kubernetes (pkg/registry/core/service/ipallocator).
 const ALLOCATOR: &str = "ipallocator.k8s.io";
 
 impl View {
-    /// The view that a resource shows; `None`: it isn't made from objects.
+    /// Returns the view for a resource, or `None` if the resource is not backed by stored objects.
     #[must_use]
     pub fn of(resource: &kinds::Kind) -> Option<Self> {
         match (resource.group, resource.plural) {
@@ -47,7 +49,7 @@ impl View {
         }
     }
 
-    /// The kinds of objects that it is made from.
+    /// Returns the kinds of stored objects that the view is built from.
     #[must_use]
     pub fn kinds(self) -> Vec<Kind> {
         match self {
@@ -57,7 +59,8 @@ impl View {
         }
     }
 
-    /// The kind whose objects it shows as they are, and that may be written; `None`: all is rendered from others.
+    /// Returns the kind that the view serves directly and that clients can write, or `None` if all its items are
+    /// derived.
     #[must_use]
     pub fn own(self) -> Option<Kind> {
         match self {
@@ -67,13 +70,13 @@ impl View {
         }
     }
 
-    /// True if objects of a kind are shown as they are.
+    /// Returns whether stored objects of `kind` are served directly.
     #[must_use]
     pub fn shows(self, kind: Kind) -> bool {
         self.own() == Some(kind)
     }
 
-    /// Which table shows it.
+    /// Returns the table that displays this view.
     #[must_use]
     pub fn table(self) -> Of {
         match self {
@@ -88,7 +91,7 @@ impl View {
         }
     }
 
-    /// What it makes of an object.
+    /// Returns the items that this view produces from one stored object.
     #[must_use]
     pub fn render(self, object: &Object) -> Vec<Value> {
         match self {
@@ -100,7 +103,8 @@ impl View {
     }
 }
 
-/// An object as Kubernetes' API shows it: with the owners of its fields, and with the status that it always has.
+/// Renders an object as the Kubernetes API returns it: with `managedFields`, and with the status fields that Kubernetes
+/// always includes.
 #[must_use]
 pub fn render(object: &Object) -> Value {
     let mut value = manifest::render(object);
@@ -125,7 +129,7 @@ pub fn render(object: &Object) -> Value {
             status.entry("loadBalancer").or_insert_with(|| json!({}));
         }
     }
-    // Clients that check what they get want the list, even if it is empty.
+    // Clients that validate responses require this list, even if it is empty.
     if object.as_slice().is_some()
         && let Some(slice) = value.as_object_mut()
     {
@@ -134,7 +138,7 @@ pub fn render(object: &Object) -> Value {
     value
 }
 
-/// The slice of this key that is rendered from a record, if there is one.
+/// Returns the EndpointSlice at `key` if it is derived from an Endpoints record.
 #[must_use]
 pub fn rendered_slice(state: &State, of: &Key) -> Option<Value> {
     let record = manifest::record_of_slice(&of.name).filter(|_| of.kind == Kind::EndpointSlice)?;
@@ -143,7 +147,8 @@ pub fn rendered_slice(state: &State, of: &Key) -> Option<Value> {
     slices.into_iter().find(|slice| slice.pointer("/metadata/name").is_some_and(|name| *name == of.name))
 }
 
-/// A pod's containers as a kubelet would tell of them: here a pod is ready or not, as a whole.
+/// Synthesizes the `containerStatuses` that a kubelet would report. Readiness is tracked per pod, so all containers
+/// share it.
 fn containers(pod: &Pod) -> Value {
     let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
     let conditions = status.map(|status| status.conditions.as_slice()).unwrap_or_default();
@@ -158,7 +163,8 @@ fn containers(pod: &Pod) -> Value {
     containers.iter().map(one).collect()
 }
 
-/// The ClusterIPs of a service as IPAddresses (KEP-1880): named by the address, each with its parent.
+/// Renders a Service's ClusterIPs as IPAddresses (KEP-1880), each named after its address and with the Service as its
+/// parent.
 fn addresses(object: &Object) -> Vec<Value> {
     let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) else { return Vec::new() };
     let metadata = object.metadata();
@@ -168,7 +174,7 @@ fn addresses(object: &Object) -> Vec<Value> {
         json!({
             "apiVersion": "networking.k8s.io/v1", "kind": "IPAddress",
             "metadata": {
-                // Colons are no part of a name.
+                // The name is the address itself, including the colons of an IPv6 address.
                 "name": address,
                 "uid": format!("{}-{}", metadata.uid, family.to_ascii_lowercase()),
                 "resourceVersion": metadata.revision.to_string(),
@@ -183,24 +189,25 @@ fn addresses(object: &Object) -> Vec<Value> {
     held.map(one).collect()
 }
 
-/// What a list or a watch of a view selects.
+/// Selects the items of a [`View`] for a list or a watch.
 #[derive(Clone)]
 pub struct Selected {
-    /// The view.
+    /// The view to select from.
     pub view: View,
-    /// Of the objects that it is made from, one a kind: by itself, for those that are shown as they are.
+    /// The base selections of stored objects, one per source kind. Objects that are served directly need no further
+    /// filtering.
     pub bases: Vec<Selection>,
-    /// Of what is rendered, for the other views.
+    /// The label selector for derived items.
     labels: LabelSelector,
-    /// Fields of what is rendered, with whether they must have the value.
+    /// The field selector for derived items, as (path, must be equal, value).
     fields: Vec<(Vec<String>, bool, String)>,
 }
 
 impl Selected {
-    /// Parses selectors.
+    /// Parses the label and field selectors of a request.
     ///
     /// # Errors
-    /// The selector's problem, as Kubernetes words it.
+    /// Fails with Kubernetes' message if a selector is invalid.
     pub fn parse(view: View, namespace: &str, selectors: (&str, &str)) -> Result<Self, crate::api::list::Unlisted> {
         if let View::Own(kind) = view {
             let bases = vec![Selection::parse(kind, namespace, selectors)?];
@@ -213,33 +220,34 @@ impl Selected {
             let own = if view.shows(kind) { selectors } else { ("", "") };
             bases.push(Selection { beyond_slices: true, ..Selection::parse(kind, namespace, own)? });
         }
-        // Slices of one service are asked for most: the rendered ones are of the record that is called as it.
+        // Fast path for the most common query, the slices of one Service: its derived slices all come from the
+        // Endpoints record with the same name.
         if let (View::Slices, Some(service)) = (view, selectors.0.strip_prefix("kubernetes.io/service-name=")) {
             let service = service.split(',').next().unwrap_or_default();
             let service = service.strip_prefix('=').unwrap_or(service);
             let rendered = bases.iter_mut().filter(|base| !view.shows(base.kind));
             rendered.for_each(|base| service.clone_into(&mut base.name));
         }
-        // The grammar is judged where it is for every kind.
+        // Label selector syntax is the same for every kind, so any kind will do for parsing it.
         let labels = Selection::parse(Kind::Namespace, "", (selectors.0, ""))?.labels;
         let fields = fields(selectors.1).map_err(crate::api::list::Unlisted::BadRequest)?;
         Ok(Self { view, bases, labels, fields })
     }
 
-    /// Parses selectors of what is made from no object: no change of one is seen.
+    /// Parses selectors for a synthetic resource. It has no source objects, so no change produces events.
     ///
     /// # Errors
-    /// As [`Self::parse`].
+    /// See [`Self::parse`].
     pub fn of_made(selectors: (&str, &str)) -> Result<Self, crate::api::list::Unlisted> {
         Ok(Self { bases: Vec::new(), ..Self::parse(View::Slices, "", selectors)? })
     }
 
-    /// Only what was written after a revision ([`crate::api::past::since`]).
+    /// Restricts the selection to objects written after `revision` (see [`crate::api::past::since`]).
     pub fn since(&mut self, revision: u64) {
         self.bases.iter_mut().for_each(|base| base.since = revision);
     }
 
-    /// Of one name only.
+    /// Restricts the selection to one name, unless `name` is empty.
     #[must_use]
     pub fn named(mut self, name: &str) -> Self {
         if name.is_empty() {
@@ -253,7 +261,8 @@ impl Selected {
         self
     }
 
-    /// True if something rendered is selected. Objects of a view of its own are selected before they are rendered.
+    /// Returns whether a rendered item is selected. Always true for [`View::Own`], whose objects are filtered before
+    /// rendering.
     #[must_use]
     pub fn matches(&self, rendered: &Value) -> bool {
         if matches!(self.view, View::Own(_)) {
@@ -273,7 +282,7 @@ impl Selected {
             })
     }
 
-    /// What a change is to whoever watches the view: what happened, and the object that was rendered as this one of several.
+    /// Returns the watch events that `change` produces in this view.
     #[must_use]
     pub fn changed(&self, change: &Change) -> Vec<(EventType, Seen)> {
         if matches!(self.view, View::Own(_)) {
@@ -299,8 +308,9 @@ impl Selected {
             }
         }
         events.extend(new.into_values().map(|is| (EventType::Added, is)));
-        // All have one revision. Whoever is cut off between two of them resumes after the last one that it has: only the
-        // last may say that the change is over.
+        // These events all belong to one revision, and a client that disconnects between them resumes after the last
+        // revision it saw. Only the final event carries the new revision, so that such a client receives the whole
+        // change again.
         let last = events.len().saturating_sub(1);
         for (_, value) in events.iter_mut().take(last) {
             set_revision(value, change.revision.saturating_sub(1));
@@ -317,21 +327,21 @@ impl Selected {
 
 fn shown(base: &Selection, change: &Change) -> Option<(EventType, Seen)> {
     let (kind, object) = seen(base, change)?;
-    // One that is there still, but is not selected any more, is told as it was, with a revision that is of what it became: nobody
-    // else may get that rendering.
+    // An object that still exists but no longer matches is sent as its old content with the new revision. Render it
+    // here: in the cache, that revision identifies the new content.
     let is_left = kind == EventType::Deleted && change.new.is_some();
     Some((kind, if is_left { Seen::Value(render(&object)) } else { Seen::Object(object) }))
 }
 
-/// What an event is about.
+/// The object carried by a watch event.
 pub enum Seen {
-    /// An object that is rendered as it is: others may have rendered it already.
+    /// A stored object, whose rendering can be shared through the cache.
     Object(ObjectRef),
-    /// Something that was rendered for this event.
+    /// A value rendered for this event only.
     Value(Value),
 }
 
-/// The same but for its revision.
+/// Returns whether two items are equal apart from `resourceVersion`.
 fn same(one: &Value, other: &Value) -> bool {
     let bare = |value: &Value| {
         let mut value = value.clone();
@@ -347,14 +357,14 @@ fn set_revision(value: &mut Value, revision: u64) {
     }
 }
 
-/// Namespace and name of something rendered.
+/// Returns the `namespace/name` of a rendered item.
 #[must_use]
 pub fn key_of(value: &Value) -> String {
     let text = |field: &str| value.pointer(field).and_then(Value::as_str).unwrap_or_default();
     format!("{}/{}", text("/metadata/namespace"), text("/metadata/name"))
 }
 
-/// Field selectors of rendered views: `metadata.name` and `metadata.namespace`.
+/// Parses a field selector for derived items. Only `metadata.name` and `metadata.namespace` are supported.
 fn fields(text: &str) -> Result<Vec<(Vec<String>, bool, String)>, String> {
     let mut fields = Vec::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -410,13 +420,13 @@ mod tests {
         events
             .map(|(kind, seen)| match seen {
                 Seen::Value(value) => (kind, text(&value, "/addressType"), text(&value, "/metadata/resourceVersion")),
-                Seen::Object(_) => panic!("rendered"),
+                Seen::Object(_) => panic!("expected a derived slice"),
             })
             .collect()
     }
 
     #[test]
-    fn slices_of_one_change_end_with_its_revision_and_unchanged_ones_are_not_told() {
+    fn emits_only_changed_slices_with_revision_on_last_event() {
         let all = Selected::parse(View::Slices, "", ("", "")).unwrap();
         let both = record(5, &["10.0.0.1", "fd00::1"]);
         let events = told(&all, &change(None, Some(both.clone()), 5));
@@ -443,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn hand_written_slices_stand_beside_rendered_ones_and_what_they_give_is_not_rendered_again() {
+    fn serves_client_slices_without_deriving_duplicates() {
         let all = Selected::parse(View::Slices, "", ("", "")).unwrap();
         let own = hand_written("web-1", "web", 7);
         let told = |selected: &Selected, change: &Change| -> Vec<(EventType, String)> {
@@ -455,10 +465,10 @@ mod tests {
         };
         let made = Change { key: own.key(), ..change(None, Some(own.clone()), 7) };
         assert_eq!(told(&all, &made), [(EventType::Added, "web-1".into())]);
-        // The record's change that follows from it changes no rendered slice.
+        // The resulting change to the Endpoints record affects no derived slice.
         let before = record(5, &["10.0.0.1"]);
         let Some(object::Kind::Endpoints(mut after)) = record(8, &["10.0.0.1", "fd00::9"]).kind.clone() else {
-            panic!("a record")
+            panic!("expected an Endpoints record")
         };
         after.endpoints[1].slice = "web-1".into();
         assert_eq!(told(&all, &change(Some(before), Some(Arc::new(after.into())), 8)), []);
@@ -473,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn slices_are_selected_by_their_own_labels() {
+    fn selects_derived_slices_by_their_labels() {
         let of = |labels: &str| Selected::parse(View::Slices, "a", (labels, "")).unwrap();
         let made = change(None, Some(record(5, &["10.0.0.1"])), 5);
         assert_eq!(told(&of("kubernetes.io/service-name=web"), &made).len(), 1);
@@ -482,7 +492,8 @@ mod tests {
         assert!(Selected::parse(View::Slices, "a", ("", "spec.x=1")).is_err());
     }
 
-    /// By name, without the revisions of what is rendered: of those that stayed the same a watcher isn't told.
+    /// Applies `events` to `items`, which is keyed by name, and returns their revisions. Revisions of derived items are
+    /// zeroed, because a watcher gets no event for an item whose content is unchanged.
     fn shown_as(selected: &Selected, events: Vec<(EventType, Seen)>, into: &mut BTreeMap<String, Value>) -> Vec<u64> {
         let mut revisions = Vec::new();
         for (kind, seen) in events {
@@ -516,41 +527,41 @@ mod tests {
                 }
             }
         }
-        assert_eq!(all.len(), count, "a name is of one");
+        assert_eq!(all.len(), count, "item names must be unique");
         all
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
-        /// The law of a watch, wherever it begins and wherever it is cut and resumed by what it was told last.
+        /// Property: a watch converges to the list, wherever it starts and after whichever event it is resumed.
         #[test]
-        fn a_watch_of_slices_folds_to_their_list(history in prop::collection::vec(random::commands(), 1..40), labels in 0..3_usize, dual in any::<bool>()) {
+        fn slice_watch_converges_to_list(history in prop::collection::vec(random::commands(), 1..40), labels in 0..3_usize, dual in any::<bool>()) {
             let labels = ["", "kubernetes.io/service-name=s1", "kubernetes.io/service-name notin (s1)"][labels];
             let selected = Selected::parse(View::Slices, "", (labels, "")).unwrap();
             let mut world = if dual { World::dual_stack() } else { World::newest() };
-            let (begun, mut folded) = (world.snapshot.state.revision(), listed(&selected, &world.snapshot));
+            let (start, mut folded) = (world.snapshot.state.revision(), listed(&selected, &world.snapshot));
             for command in history {
                 world.run(command);
             }
-            let whole = listed(&selected, &world.snapshot);
+            let expected = listed(&selected, &world.snapshot);
             let after = |revision: u64| world.snapshot.history.after(revision).unwrap();
-            for change in after(begun) {
+            for change in after(start) {
                 for event in selected.changed(&change) {
-                    let told = shown_as(&selected, vec![event], &mut folded);
+                    let revisions = shown_as(&selected, vec![event], &mut folded);
                     let mut resumed = folded.clone();
-                    for change in after(told[0]) {
+                    for change in after(revisions[0]) {
                         shown_as(&selected, selected.changed(&change), &mut resumed);
                     }
-                    prop_assert_eq!(&resumed, &whole, "resumed after {}", told[0]);
+                    prop_assert_eq!(&resumed, &expected, "resumed after {}", revisions[0]);
                 }
             }
-            prop_assert_eq!(&folded, &whole);
+            prop_assert_eq!(&folded, &expected);
         }
     }
 
     #[test]
-    fn a_service_has_an_address_object_for_each_of_its_addresses() {
+    fn renders_ip_address_per_cluster_ip() {
         let spec = ServiceSpec { cluster_ips: vec!["10.96.0.9".into(), "fd00::9".into()], ..ServiceSpec::default() };
         let metadata = ObjectMeta { name: "web".into(), namespace: "a".into(), revision: 3, ..ObjectMeta::default() };
         let service: Object = Service { metadata: Some(metadata), spec: Some(spec), ..Service::default() }.into();

@@ -1,4 +1,5 @@
-//! watch: lines of JSON, one an event, in any form that a list has. Bytes are shared by all watchers of a form.
+//! The `watch` verb: streams one line of JSON per event, as full objects, metadata or table rows. Watchers that use the
+//! same format share the serialized objects.
 
 use crate::api::past;
 use crate::api::watches::lost;
@@ -27,30 +28,30 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// A watch without a time of its own ends after one of these many seconds (kube-apiserver's `--min-request-timeout`, up to twice
-/// that).
+/// A watch without `timeoutSeconds` ends after a random number of seconds in this range (one to two times
+/// kube-apiserver's `--min-request-timeout`).
 const LIFE_SECONDS: std::ops::Range<u64> = 1_800..3_600;
 
-/// What a watcher of a resource sees.
+/// Encodes the events of one watch as lines of JSON.
 struct Lines {
     selected: Selected,
-    /// What is there beside objects, and never changes.
+    /// Synthetic items, which are sent with the initial state and never updated.
     made: Vec<Value>,
     rendered: Arc<Rendered>,
     wanted: Wanted,
     include: Include,
-    /// apiVersion and kind of what is watched, for bookmarks.
+    /// The `apiVersion` and `kind` of the watched resource, for bookmarks.
     named: (String, &'static str),
     bookmarks: bool,
-    /// The end of the first state is to be told.
+    /// Whether to send a bookmark at the end of the initial events.
     initial_end: bool,
     of: table::Of,
-    /// The columns of the table were sent.
+    /// Whether the table's column definitions have been sent.
     headed: AtomicBool,
 }
 
 impl Kube {
-    /// Begins a watch.
+    /// Starts a watch and returns its streaming response.
     pub(super) async fn watch(
         &self,
         who: &Identity,
@@ -90,7 +91,7 @@ impl Kube {
         let lines = ReceiverStream::new(lines).filter_map(|line| async move {
             match line {
                 Ok(line) => Some(Ok::<Bytes, std::convert::Infallible>(line)),
-                // It just ends where the server does: the client goes on with another one.
+                // If the server becomes unavailable, end the stream without an error; the client starts a new watch.
                 Err(ended) if ended.code() == tonic::Code::Unavailable => None,
                 Err(ended) => Some(Ok(error(&Failure::from(ended)))),
             }
@@ -101,7 +102,8 @@ impl Kube {
         Ok(response)
     }
 
-    /// After which revision a watch begins; `None`: with the state, which is then as new as was asked for.
+    /// Returns the revision after which the watch starts, or `None` if it starts with the current state. That state is
+    /// at least as new as the query requires.
     async fn start(&self, asked: &Asked) -> Result<Option<u64>, Failure> {
         let with_state = match (asked.initial_events, asked.revision) {
             (Some(wanted), _) => wanted,
@@ -112,8 +114,8 @@ impl Kube {
         if with_state {
             return Ok(None);
         }
-        // A forgotten one is no refusal: as kube-apiserver does, the watch begins and says so itself (`Watcher`), which is
-        // what makes clients list anew.
+        // A compacted revision is not rejected here. As in kube-apiserver, the watch starts and then reports the error
+        // as an event (see `Watcher`), which makes clients relist.
         match asked.revision {
             Revision::At(revision) => Ok(Some(revision)),
             Revision::Newest | Revision::Any => Ok(Some(snapshot.state.revision())),
@@ -135,7 +137,7 @@ impl Lines {
         self.line(kind, &rendered::bytes(self.of, self.form(), value))
     }
 
-    /// An event, of what is rendered already.
+    /// Wraps an already serialized item in a watch event.
     fn line(&self, kind: EventType, part: &[u8]) -> Bytes {
         let kind = match kind {
             EventType::Added => "ADDED",
@@ -145,7 +147,7 @@ impl Lines {
         let mut line = BytesMut::with_capacity(part.len() + 160);
         line.put_slice(format!("{{\"type\":\"{kind}\",\"object\":").as_bytes());
         if let Wanted::Table { version } = self.wanted {
-            // A client keeps the columns of the first one.
+            // Clients reuse the column definitions from the first event.
             let columns = if self.headed.swap(true, Ordering::Relaxed) { Value::Null } else { table::columns(self.of) };
             let head = format!("{{\"kind\":\"Table\",\"apiVersion\":\"{}\",\"metadata\":{{}}", version.api_version());
             line.put_slice(format!("{head},\"columnDefinitions\":{columns},\"rows\":[").as_bytes());
@@ -210,7 +212,7 @@ impl Lens for Lines {
     }
 }
 
-/// The event that ends a watch which can't go on.
+/// Encodes the `ERROR` event that ends a failed watch.
 pub(super) fn error(failure: &Failure) -> Bytes {
     Bytes::from(format!("{}\n", json!({"type": "ERROR", "object": failure.status()})))
 }

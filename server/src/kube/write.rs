@@ -1,6 +1,8 @@
-//! create, update, patch: a body becomes an admitted object, and what the gRPC API does is done with it.
+//! The `create`, `update` and `patch` verbs. The request body is admitted as an object, which then takes the same path
+//! as a gRPC write.
 //!
-//! INVARIANT: a write that was computed from an object names that object's revision, so that no change in between is lost.
+//! Invariant: a write computed from an existing object is conditional on that object's revision, so no concurrent
+//! change is lost.
 
 use crate::api::admit::{self, Admitted};
 use crate::api::answer::ObjectAnswer;
@@ -25,24 +27,24 @@ use fairlead_proto::{convert, manifest};
 use serde_json::{Value, json};
 use tonic::Status;
 
-/// Attempts of a change that is computed from an object which others keep changing.
+/// Maximum attempts of a read-modify-write that conflicts with concurrent writes.
 const ATTEMPTS: u32 = 16;
-/// The machine version from which the owners of fields are kept.
+/// The first machine version that stores `managedFields`.
 const OWNERS_FROM: u32 = 3;
 
-/// What a write needs beside its object.
+/// Everything about a write request except its body.
 pub(super) struct Writing<'a> {
-    /// Kubernetes' verb.
+    /// The Kubernetes verb.
     pub verb: &'a str,
-    /// Who.
+    /// The effective identity, after impersonation.
     pub who: &'a Identity,
-    /// What its path names.
+    /// The object or collection named by the path.
     pub target: &'a Target,
-    /// What its query asks.
+    /// The query parameters.
     pub asked: &'a Asked,
-    /// The form of the answer.
+    /// The negotiated response format.
     pub wanted: Wanted,
-    /// Who owns the fields that it changes.
+    /// The field manager that takes ownership of the changed fields.
     pub manager: String,
 }
 
@@ -57,7 +59,7 @@ impl Writing<'_> {
         }
     }
 
-    /// The kind that may be written; derived and made ones may not.
+    /// Returns the stored kind to write. Fails with 405 for a read-only (derived or synthetic) resource.
     pub(super) fn kind(&self) -> Result<Kind, Failure> {
         View::of(self.target.resource).and_then(View::own).ok_or_else(Failure::no_such_verb)
     }
@@ -66,7 +68,8 @@ impl Writing<'_> {
         failure::refused_patch(self.target.resource, &self.target.name, refused)
     }
 
-    /// Why a body, or what a patch made, can't be decoded.
+    /// Builds the failure for a body or patch result that could not be decoded. Type mismatches use Kubernetes'
+    /// wording.
     fn refused(&self, refused: admit::Refused, given: &Value) -> Failure {
         let kind = self.target.resource.kind;
         match &refused {
@@ -93,7 +96,7 @@ impl Writing<'_> {
 }
 
 impl Kube {
-    /// POST of a [`whole`] body.
+    /// Creates an object (POST). `body` must have passed through [`with_type_meta`].
     pub(super) async fn create(&self, writing: &Writing<'_>, given: Value) -> Result<Answer, Failure> {
         let kind = writing.kind()?;
         let mut admitted = self.admitted(writing, &given)?;
@@ -115,7 +118,7 @@ impl Kube {
         Ok(writing.answer(response, 201))
     }
 
-    /// PUT.
+    /// Replaces an object (PUT).
     pub(super) async fn update(&self, writing: &Writing<'_>, given: Value) -> Result<Answer, Failure> {
         let kind = writing.kind()?;
         let given = whole(given, writing.target)?;
@@ -130,7 +133,7 @@ impl Kube {
         let key = Key::new(kind, &writing.target.namespace, &writing.target.name);
         for attempt in 0..ATTEMPTS {
             let live = match self.live(&key, attempt, writing).await {
-                // Kubernetes' strategies of these allow it (AllowCreateOnUpdate).
+                // Kubernetes lets a PUT create these kinds (AllowCreateOnUpdate).
                 Err(missing)
                     if missing.code == 404 && matches!(kind, Kind::Service | Kind::Endpoints) && !conditional =>
                 {
@@ -149,10 +152,10 @@ impl Kube {
                 Err(refused) => again(refused, conditional || attempt + 1 == ATTEMPTS)?,
             }
         }
-        Err(Failure::new(409, "Conflict", "others keep changing this object"))
+        Err(Failure::new(409, "Conflict", "the object is being modified concurrently; please try again"))
     }
 
-    /// PATCH.
+    /// Patches an object, or applies a configuration with server-side apply (PATCH).
     pub(super) async fn patch(&self, writing: &Writing<'_>, media_type: &str, given: Value) -> Result<Answer, Failure> {
         let kind = writing.kind()?;
         let key = Key::new(kind, &writing.target.namespace, &writing.target.name);
@@ -181,10 +184,11 @@ impl Kube {
                 Err(refused) => again(refused, last || self.names_a_revision(&change))?,
             }
         }
-        Err(Failure::new(409, "Conflict", "others keep changing this object"))
+        Err(Failure::new(409, "Conflict", "the object is being modified concurrently; please try again"))
     }
 
-    /// One attempt: the object patched, admitted and written. The inner error is of the write itself.
+    /// Makes one attempt to patch, admit and write the object. The inner error comes from the write itself and may be
+    /// retryable.
     async fn patched(
         &self,
         writing: &Writing<'_>,
@@ -234,7 +238,8 @@ impl Kube {
         })
     }
 
-    /// Writes an object in the place of the one that is there. What servers derive stays as it is, and the writer is told.
+    /// Replaces the live object. A derived object is left unchanged, and the response carries a warning that explains
+    /// why.
     async fn replace(&self, writing: &Writing<'_>, admitted: &Admitted) -> Result<Answer, Status> {
         let refused = match self.objects.update_admitted(writing.who, (admitted, &writing.options())).await {
             Ok(response) => return Ok(writing.answer(response, 200)),
@@ -249,7 +254,8 @@ impl Kube {
         Ok(one(&derived.shown, (writing.target, writing.wanted), writing.asked).warning(vec![warning]))
     }
 
-    /// The object as this server knows it, and after a conflict as it is.
+    /// Returns the live object. The first attempt uses this server's local state; retries and local misses use a
+    /// linearizable read.
     async fn live(&self, key: &Key, attempt: u32, writing: &Writing<'_>) -> Result<ObjectRef, Failure> {
         if attempt == 0
             && let Some(known) = self.consensus.local().state.get(key)
@@ -269,7 +275,7 @@ impl Kube {
             let why = "the namespace of the provided object does not match the namespace sent on the request";
             return Err(Failure::bad_request(why));
         }
-        // What it says of owners is judged elsewhere.
+        // `managedFields` is validated and updated separately.
         if let Some(map) = admitted.manifest.as_mut().and_then(|manifest| manifest.get_mut("metadata")?.as_object_mut())
         {
             map.remove("managedFields");
@@ -281,7 +287,7 @@ impl Kube {
         self.consensus.local().state.machine_version() >= OWNERS_FROM
     }
 
-    /// Whoever writes owns the fields that it changes.
+    /// Makes the request's field manager the owner of the fields that this write changes.
     fn own(&self, writing: &Writing<'_>, (live, given): (Option<&ObjectRef>, &Value), admitted: &mut Admitted) {
         let Some(place) = place(writing.target).filter(|_| self.keeps_owners()) else { return };
         let mut whole = admitted.object.clone();
@@ -313,13 +319,13 @@ impl Kube {
     }
 }
 
-/// The type of a server-side apply.
+/// The media type of server-side apply.
 pub(super) const APPLY: &str = "application/apply-patch+yaml";
-/// The types of all patches.
+/// All supported patch media types, as listed in a 415 response.
 pub(super) const PATCHES: &str = "application/json-patch+json, application/merge-patch+json, \
     application/strategic-merge-patch+json, application/apply-patch+yaml";
 
-/// How an object is to be changed.
+/// The body of a PATCH request: a configuration to apply, or a patch.
 enum Change {
     Apply(Value),
     Patch(patch::Type, Value),
@@ -332,7 +338,7 @@ fn refused_apply(refused: fields::Refused) -> Failure {
             failure.details.insert("causes".into(), conflicts.causes());
             failure
         }
-        // Kubernetes says 500 to a configuration that isn't of the schema; it is the client's doing.
+        // Kubernetes returns 500 for a configuration that does not match the schema, but it is a client error.
         fields::Refused::BadRequest(why) | fields::Refused::Untyped(why) => Failure::bad_request(why),
     }
 }
@@ -345,32 +351,34 @@ fn place(target: &Target) -> Option<Place<'static>> {
     Place::of(openapi::definitions(), openapi::definition_of(target.resource))
 }
 
-/// An error of a write that may be tried again, unless it is final.
+/// Returns `Ok` if a failed write lost a race and should be retried. Otherwise, or if `is_last` is set, returns the
+/// failure.
 fn again(refused: Status, last: bool) -> Result<(), Failure> {
     let failure = Failure::from(refused);
     let raced = matches!(failure.reason.as_str(), "Conflict" | "AlreadyExists") && !last;
     if raced { Ok(()) } else { Err(failure) }
 }
 
-/// A body with apiVersion and kind, which its path implies.
+/// Sets `apiVersion` and `kind` in `body` to those of the target resource.
 ///
 /// # Errors
-/// It is no object, or says another kind or version than the path.
+/// Returns 400 if the body is not an object, or if its kind or version differs from the path's.
 pub(super) fn whole(mut given: Value, target: &Target) -> Result<Value, Failure> {
     let resource = target.resource;
     let (version, kind) = (resource.api_version(), resource.kind);
     let Some(map) = given.as_object_mut() else {
-        return Err(Failure::bad_request(format!("the body is no object: a {kind} is expected")));
+        return Err(Failure::bad_request(format!("the request body must be a {kind} object")));
     };
     let said = |field: &str| match map.get(field) {
         None | Some(Value::Null) => Ok(String::new()),
         Some(Value::String(text)) => Ok(text.clone()),
-        Some(_) => Err(Failure::bad_request(format!("{field} is no string: a {kind} is expected"))),
+        Some(_) => Err(Failure::bad_request(format!("{field} must be a string in a {kind} object"))),
     };
     let (given_version, given_kind) = (said("apiVersion")?, said("kind")?);
     if !given_kind.is_empty() && given_kind != kind {
         let why = format!(
-            "{given_kind} in version {given_version:?} cannot be handled as a {kind}: the path is of another kind"
+            "{given_kind} in version {given_version:?} cannot be handled as a {kind}: the kind in the body \
+                 must match the request path"
         );
         return Err(Failure::bad_request(why));
     }
@@ -385,9 +393,12 @@ pub(super) fn whole(mut given: Value, target: &Target) -> Result<Value, Failure>
     Ok(given)
 }
 
-/// Whoever doesn't write the status leaves it as it is, also what is shown of it beside what is kept. Whoever writes it leaves the
-/// spec as it is, whatever the body says of it (Kubernetes' strategies of `status` reset it before they validate), and what is
-/// only shown stays so: written back, it would tell of this moment for ever.
+/// Resets the part of `body` that this request cannot change to its stored value.
+///
+/// A write to the main resource keeps the stored status, without the fields that rendering adds. A write to the
+/// `status` subresource keeps the stored spec, whatever the body contains; Kubernetes also resets it before validation.
+/// Status fields that rendering added and the client sent back unchanged are dropped, because storing them would freeze
+/// their current values.
 fn with_rest_of(mut given: Value, live: &ObjectRef, target: &Target) -> Value {
     let kept = match target.subresource.as_str() {
         "" => "status",

@@ -1,6 +1,6 @@
-//! Server-side apply: two managers who apply, one who updates, and what admission and the machine make of it.
+//! Fuzzes server-side apply with two managers that apply and one that updates, including admission and storage.
 //!
-//! An input is a JSON list: the configurations of managers "a" and "b", and a merge patch of somebody else.
+//! An input is a JSON array: the configurations of managers "a" and "b", and a merge patch from a third manager.
 
 use super::bodies::shape;
 use super::driver::{Target, fuzz};
@@ -68,13 +68,13 @@ fn apply_law(a: &Value, b: &Value, change: &Value) -> String {
         Err(refused) => return format!("a {refused}"),
     };
     again(&first, a, (place, &by("a", T[1])));
-    // Another write, of whatever kind.
+    // A non-apply write by a third manager.
     let live = match patch::apply(patch::Type::Merge, &first, change, None) {
         Ok(changed) => {
             let updated = fields::update(Some(&first), &changed, place, &by("u", T[2]));
             managers(&updated);
             let same = fields::update(Some(&updated), &updated, place, &by("u", T[3]));
-            assert_eq!(managers(&same), managers(&updated), "an update that changes nothing: {updated}");
+            assert_eq!(managers(&same), managers(&updated), "a no-op update changed managedFields: {updated}");
             updated
         }
         Err(_) => first,
@@ -85,7 +85,7 @@ fn apply_law(a: &Value, b: &Value, change: &Value) -> String {
         Err(Refused::Conflicts(conflicts)) => {
             assert!(!conflicts.0.is_empty() && conflicts.0.iter().all(|one| one.manager != "b"), "{conflicts}");
             let forced = applied(Some(&live), b, (place, &By { force: true, ..mine }));
-            ("forced".to_owned(), forced.unwrap_or_else(|refused| panic!("forced, and yet {refused}")))
+            ("forced".to_owned(), forced.unwrap_or_else(|refused| panic!("forced apply was rejected: {refused}")))
         }
         Err(refused) => return format!("b {refused}"),
     };
@@ -102,15 +102,15 @@ fn applied(live: Option<&Value>, config: &Value, (place, by): (Place<'_>, &By<'_
     result
 }
 
-/// Who applies the same again changes nothing, and is in nobody's way.
+/// Asserts that applying the same configuration again changes nothing and causes no conflict.
 fn again(object: &Value, config: &Value, (place, by): (Place<'_>, &By<'_>)) {
     match applied(Some(object), config, (place, by)) {
-        Ok(same) => assert_eq!(same, *object, "applying twice is not once: {config}"),
-        Err(refused) => panic!("applying again is refused: {refused}"),
+        Ok(same) => assert_eq!(same, *object, "apply is not idempotent: {config}"),
+        Err(refused) => panic!("repeated apply was rejected: {refused}"),
     }
 }
 
-/// Managers can be read, and are written as they were read.
+/// Parses an object's `managedFields` and asserts that they serialize back unchanged.
 fn managers(object: &Value) -> Managers {
     let managers = Managers::of(object).unwrap_or_else(|why| panic!("{why}: {object}"));
     let written = managers.clone().to_json();
@@ -119,12 +119,12 @@ fn managers(object: &Value) -> Managers {
     managers
 }
 
-/// The object has what was applied: each scalar of a field, outside of lists.
+/// Asserts that `object` has every string and boolean field of `config`, except those inside lists.
 fn says(object: &Value, config: &Value, place: Option<Place<'_>>) {
     let Value::Object(fields) = config else { return };
     for (name, value) in fields {
         let inner = place.and_then(|place| place.field(name));
-        // Nobody owns these by an apply to the object itself.
+        // Applying to the main resource does not set these fields.
         let is_own = !["managedFields", "status"].contains(&name.as_str());
         match value {
             Value::Object(_) if is_own && inner.is_some() => {
@@ -138,7 +138,7 @@ fn says(object: &Value, config: &Value, place: Option<Place<'_>>) {
     }
 }
 
-/// The same through admission, the machine and the rendering: a second time changes nothing that is stored.
+/// Checks that apply is also idempotent through admission, the state machine and rendering.
 fn stored_law(a: &Value, b: &Value, place: Place<'_>) -> String {
     let mut snapshot = world::founded();
     let a = &plain(a);
@@ -146,21 +146,21 @@ fn stored_law(a: &Value, b: &Value, place: Place<'_>) -> String {
         return "not admitted".to_owned();
     };
     let Some(same) = written(&mut snapshot, Some(&first), a, (place, &by("a", T[1]))) else {
-        panic!("what was admitted is refused the second time: {a}")
+        panic!("admitted configuration was rejected when applied again: {a}")
     };
-    assert_eq!(bare(&same), bare(&first), "applied twice and stored: {a}");
+    assert_eq!(bare(&same), bare(&first), "repeated apply changed the stored object: {a}");
     let b = named_as(b, &first);
     let Some(second) = written(&mut snapshot, Some(&first), &b, (place, &By { force: true, ..by("b", T[2]) })) else {
         return "stored once".to_owned();
     };
     let Some(same) = written(&mut snapshot, Some(&second), &b, (place, &by("b", T[3]))) else {
-        panic!("what was admitted is refused the second time: {b}")
+        panic!("admitted configuration was rejected when applied again: {b}")
     };
-    assert_eq!(bare(&same), bare(&second), "applied twice and stored: {b}");
+    assert_eq!(bare(&same), bare(&second), "repeated apply changed the stored object: {b}");
     "stored".to_owned()
 }
 
-/// The configuration without what only a server says of an object, or gives it.
+/// Returns `config` without the metadata that only the server sets.
 fn plain(config: &Value) -> Value {
     let mut config = config.clone();
     if let Some(metadata) = config.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -170,7 +170,7 @@ fn plain(config: &Value) -> Value {
     config
 }
 
-/// The configuration, of the object's name.
+/// Returns `config` with the name and namespace of `object`.
 fn named_as(config: &Value, object: &Object) -> Value {
     let mut config = plain(config);
     if let Some(fields) = config.as_object_mut() {
@@ -183,7 +183,8 @@ fn named_as(config: &Value, object: &Object) -> Value {
     config
 }
 
-/// Without the revision, which each write raises, and the times of managers: a null that the server fills anew is written anew.
+/// Renders `object` without the revision, which every write increases, and without the managers' timestamps, which
+/// change whenever the server defaults an applied null again.
 fn bare(object: &Object) -> Value {
     let mut value = view::render(object);
     if let Some(metadata) = value.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -195,7 +196,7 @@ fn bare(object: &Object) -> Value {
     manifest::canonical(value)
 }
 
-/// Applies a configuration as the REST face does; `None`: it is refused for other reasons than conflicts.
+/// Applies a configuration as the REST API does. Returns `None` if it is rejected, and panics on a conflict.
 fn written(
     snapshot: &mut Snapshot,
     live: Option<&Object>,

@@ -1,4 +1,4 @@
-//! Bodies: JSON, YAML and protobuf; manifests, and what admission makes of them.
+//! Fuzzes the decoding of JSON, YAML and protobuf request bodies, and the decoding and admission of manifests.
 
 use super::driver::{Target, fuzz};
 use super::requests::refused;
@@ -9,9 +9,9 @@ use fairlead_server::kube::{body, protobuf, view};
 use serde_json::Value;
 use std::time::Duration;
 
-/// Bytes of JSON that a body may become: aliases make much of little, but not of everything.
+/// Maximum size of a decoded body as JSON. YAML aliases expand the input, but the expansion must be bounded.
 const MOST_MADE: usize = 64 * 1024 * 1024;
-/// Values nest this deep in a body that is taken, at most.
+/// Maximum nesting depth of an accepted body.
 const DEEPEST: usize = 100;
 
 fn depth(value: &Value) -> usize {
@@ -22,7 +22,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-/// Names of an object's fields, as one word that is the same for objects of one shape.
+/// Returns a short description of a value's structure. Objects with the same field names get the same description.
 pub fn shape(value: &Value) -> String {
     match value {
         Value::Object(fields) => {
@@ -36,7 +36,7 @@ pub fn shape(value: &Value) -> String {
     }
 }
 
-/// Equal, but for the last digit of numbers that are not whole: the JSON library reads those a little inexactly.
+/// Compares two values, allowing a small error in floats, which the JSON library does not parse exactly.
 fn alike(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Number(one), Value::Number(other)) if one.is_f64() && other.is_f64() => {
@@ -106,7 +106,8 @@ fn json_and_yaml() {
     fuzz(&Target { name: "body", words: &words, structured: None, within: Duration::from_secs(4), law: &body_law });
 }
 
-/// A body is the same value in each form that can say it, bounded, or it is refused.
+/// Property: a body is either rejected, or decodes within the limits to the same value in every format that can express
+/// it.
 fn body_law(input: &[u8]) -> String {
     let cut = input.iter().position(|byte| *byte == b'\n').unwrap_or(input.len());
     let media_type = body::media_type(std::str::from_utf8(&input[..cut]).ok());
@@ -120,9 +121,9 @@ fn body_law(input: &[u8]) -> String {
     let text = value.to_string();
     assert!(text.len() <= MOST_MADE, "{} bytes of {}", text.len(), bytes.len());
     assert!(alike(&body::decode("application/json", text.as_bytes()).unwrap().value, &value), "{text}");
-    // YAML has objects only, and fewer levels.
+    // The YAML decoder accepts only objects, and has a lower depth limit.
     match body::decode("application/yaml", text.as_bytes()) {
-        Ok(same) => assert!(alike(&same.value, &value), "{} is not {text}", same.value),
+        Ok(same) => assert!(alike(&same.value, &value), "YAML decoded to {}, expected {text}", same.value),
         Err(failure) => {
             refused(&failure, &[400]);
             assert!(!value.is_object(), "{text}: {}", failure.message);
@@ -154,7 +155,8 @@ fn protobuf_bodies() {
     });
 }
 
-/// What is decoded is JSON of the schema's types, so that it means the same as the JSON that the client would have sent.
+/// Property: a protobuf body decodes to JSON with the schema's types, equivalent to the JSON that the client would have
+/// sent.
 fn protobuf_law(input: &[u8]) -> String {
     let value = match body::decode("application/vnd.kubernetes.protobuf", input) {
         Err(failure) => return refused(&failure, &[400]),
@@ -169,12 +171,12 @@ fn protobuf_law(input: &[u8]) -> String {
     if version == "v1" && manifest::kind_by_name(&kind).is_some() {
         match manifest::decode(&value) {
             Ok(decoded) => assert_eq!(decoded.unknown, [""; 0], "{text}"),
-            // What a schema's type can't say is what a client could not have said: only values are wrong.
+            // Protobuf cannot carry a field of the wrong type, so any type error must be about the value.
             Err(problems) => {
                 for problem in problems.iter().filter(|problem| problem.reason == "FieldValueTypeInvalid") {
                     let (field, message) = (&problem.field, &problem.message);
                     let bad_value = field.contains("resourceVersion")
-                        || ["out of range", "integer"].iter().any(|word| message.contains(word));
+                        || ["out of range", "integer"].iter().any(|fragment| message.contains(fragment));
                     assert!(bad_value, "{problem:?} {text}");
                 }
                 return format!("{kind} {}", problems[0].message);
@@ -214,7 +216,8 @@ fn manifests() {
     });
 }
 
-/// Whatever is decoded is rendered and decoded to the same; whatever is admitted too, also as the REST face shows it.
+/// Property: decoded and admitted objects survive rendering and decoding, including the REST API's rendering. Three-way
+/// merge is idempotent.
 fn manifest_law(input: &[u8]) -> String {
     let Ok(text) = std::str::from_utf8(input) else { return "no text".to_owned() };
     let documents = match manifest::documents(text) {
@@ -253,7 +256,8 @@ fn manifest_law(input: &[u8]) -> String {
     said.join(" ")
 }
 
-/// What is rendered is decoded to the same object, or, where the form says less than the object, is rendered the same again.
+/// Asserts that rendering and decoding `object` reproduces it. Kinds whose manifest omits information must at least
+/// render the same again.
 fn rendered_law(object: &Object) {
     let rendered = manifest::render(object);
     let again = manifest::decode(&rendered).unwrap_or_else(|why| panic!("{why:?} {rendered}"));
@@ -267,7 +271,7 @@ fn rendered_law(object: &Object) {
     assert_eq!(manifest::canonical(canonical.clone()), canonical);
 }
 
-/// A null is dropped when a manifest is decoded, after merging.
+/// Returns whether `value` contains a null. Nulls are only dropped when the merged manifest is decoded.
 fn has_null(value: &Value) -> bool {
     match value {
         Value::Null => true,

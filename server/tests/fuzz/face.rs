@@ -1,6 +1,6 @@
-//! Whole requests to the REST face of a server in this process, which no request may change.
+//! Fuzzes complete requests to the REST API of an in-process server. No request may change its state.
 //!
-//! An input is a request as text: `METHOD PATH`, headers, an empty line, the body. Writes become dry runs.
+//! An input is a request as text: `METHOD PATH`, headers, an empty line and the body. Writes are turned into dry runs.
 
 use super::driver::{Target, fuzz};
 use super::mutate::Random;
@@ -30,10 +30,10 @@ struct Face {
     runtime: Runtime,
     router: axum::Router,
     consensus: Consensus,
-    _folder: tempfile::TempDir,
+    _data_dir: tempfile::TempDir,
 }
 
-/// What a request was answered.
+/// A buffered HTTP response.
 struct Answered {
     code: u16,
     media_type: String,
@@ -41,7 +41,7 @@ struct Answered {
 }
 
 impl Face {
-    /// A cluster of one, with an object of each kind.
+    /// Starts a single-member cluster and creates sample objects.
     fn start() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let folder = tempfile::tempdir().unwrap();
@@ -60,7 +60,7 @@ impl Face {
             let objects = ObjectsService::new(consensus.clone(), writer, cancel.clone());
             let nodes = Arc::new(Nodes::new(consensus.clone(), Arc::new(Board::default())));
             let router = Kube::new(objects, (consensus.clone(), nodes), cancel).router();
-            // It founds itself as soon as it leads.
+            // The server initializes the cluster as soon as it becomes the leader.
             let newest = command::Kind::SetMachineVersion(SetMachineVersion { version: MACHINE_VERSION });
             while consensus.local().state.settings().cluster_id.is_empty()
                 || consensus.propose(stamp(newest.clone(), None)).await.is_err()
@@ -69,7 +69,7 @@ impl Face {
             }
             (consensus, router)
         });
-        let face = Self { runtime, router, consensus, _folder: folder };
+        let face = Self { runtime, router, consensus, _data_dir: folder };
         face.fill();
         face
     }
@@ -106,7 +106,7 @@ impl Face {
         );
     }
 
-    /// Asks, and reads the answer; of a stream, what comes at once.
+    /// Sends a request and reads the response. The body is empty if it does not end within 500 ms.
     fn ask(&self, mut request: Request<Body>) -> Answered {
         request.extensions_mut().insert(Caller { identity: Identity::Unsecured, ..Caller::default() });
         self.runtime.block_on(async {
@@ -122,13 +122,14 @@ impl Face {
     }
 }
 
-/// The request of an input, as a dry run; `None`: HTTP's parser would not let it through, or it would only wait.
+/// Parses an input into a request, making writes dry runs. Returns `None` if the HTTP parser would reject it, or if it
+/// might block.
 fn request(input: &[u8]) -> Option<Request<Body>> {
     let end = input.windows(2).position(|two| two == b"\n\n").unwrap_or(input.len());
     let head = std::str::from_utf8(&input[..end]).ok()?;
     let mut lines = head.lines();
     let (method, target) = lines.next()?.split_once(' ')?;
-    // A watch ends with its client, and what is of the future is waited for.
+    // A watch runs until the client disconnects, and a read of a future revision waits for it.
     let waits = ["watch", "resourceVersion", "%"]
         .iter()
         .any(|word| target.split('?').nth(1).is_some_and(|query| query.contains(word)));
@@ -143,7 +144,7 @@ fn request(input: &[u8]) -> Option<Request<Body>> {
     let mut request =
         Request::builder().method(method).uri(target.parse::<Uri>().ok().filter(|uri| uri.path().starts_with('/'))?);
     for (name, value) in lines.filter_map(|line| line.split_once(": ")).take(8) {
-        // The answer is looked at as it is.
+        // Keep responses uncompressed so that they can be inspected.
         if !name.eq_ignore_ascii_case("accept-encoding") {
             request = request.header(name, value);
         }
@@ -151,7 +152,7 @@ fn request(input: &[u8]) -> Option<Request<Body>> {
     request.body(input.get(end + 2..).unwrap_or_default().to_vec().into()).ok()
 }
 
-/// Mutates the body as JSON, and leaves the head.
+/// Mutates the body of an input as JSON, leaving its request line and headers unchanged.
 fn body(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let cut = |bytes: &[u8]| Some(bytes.windows(2).position(|two| two == b"\n\n")? + 2);
     let at = cut(input)?;
@@ -160,14 +161,14 @@ fn body(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn requests_to_a_server() {
+fn rest_requests() {
     let face = Face::start();
     let revision = face.consensus.local().state.revision();
     let law = |input: &[u8]| {
         let Some(request) = request(input) else { return "no request".to_owned() };
         let method = request.method().clone();
         let answered = face.ask(request);
-        assert_eq!(face.consensus.local().state.revision(), revision, "a dry run, or a read, wrote");
+        assert_eq!(face.consensus.local().state.revision(), revision, "a read or dry run changed the state");
         format!("{method} {}", face_law(&method, &answered))
     };
     let words = [
@@ -214,7 +215,7 @@ fn requests_to_a_server() {
     let _ = std::thread::spawn(move || face.runtime.shutdown_timeout(Duration::from_secs(5))).join();
 }
 
-/// Nothing that a client sends is the server's fault, and a refusal is a Status that says so.
+/// Property: no request causes a server error, and every rejection is a well-formed `Status`.
 fn face_law(method: &Method, answered: &Answered) -> String {
     let text = String::from_utf8_lossy(&answered.body);
     let allowed = [200, 201, 400, 403, 404, 405, 406, 409, 410, 413, 415, 422];

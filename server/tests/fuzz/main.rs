@@ -1,4 +1,5 @@
-//! Fuzz targets for whatever reads bytes from outside: laws, and inputs that are mutated for some seconds each. See README.md.
+//! Fuzz targets for the parsers of external input. Each target checks properties against its corpus and, if
+//! `FUZZ_SECONDS` is set, against mutations of it. See README.md.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
 mod applies;

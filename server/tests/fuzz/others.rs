@@ -1,4 +1,4 @@
-//! What else comes from outside: DNS messages, join tokens.
+//! Fuzzes the parsing of DNS messages and join tokens.
 
 use super::driver::{Target, fuzz};
 use super::world;
@@ -58,7 +58,8 @@ fn dns_messages() {
     fuzz(&Target { name: "dns", words: &words, structured: None, within: Duration::from_secs(2), law: &law });
 }
 
-/// A reply can be read, is of its request, and fits; who sends a response or a fragment gets none.
+/// Property: a reply parses, matches its request and fits the size limit. Responses and incomplete headers get no
+/// reply.
 fn dns_law(zone: &Zone, (view, protocol): (View<'_>, Protocol), input: &[u8]) -> String {
     let via = Via { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None };
     let is_request = input.len() >= 12 && input[2] & 0x80 == 0;

@@ -1,6 +1,6 @@
-//! Patches of the three kinds that are no apply: beside references, and beside themselves.
+//! Fuzzes JSON Patch, JSON Merge Patch and strategic merge patch against reference implementations and for idempotence.
 //!
-//! An input is a JSON list of the live object and the patch.
+//! An input is a JSON array of the live object and the patch.
 
 use super::bodies::shape;
 use super::driver::{Target, fuzz};
@@ -42,7 +42,7 @@ const WORDS: [&str; 28] = [
     "\"containers\"",
 ];
 
-/// The place of a document that says its kind, else of a Service.
+/// Returns the schema for the kind that `live` declares, or the Service schema if that kind is missing or unknown.
 pub fn place(live: &Value) -> Place<'static> {
     let word = |name: &str| live.get(name).and_then(Value::as_str).unwrap_or_default();
     let kind = kinds::of_object(word("apiVersion"), word("kind"));
@@ -50,7 +50,7 @@ pub fn place(live: &Value) -> Place<'static> {
     Place::of(openapi::definitions(), openapi::definition_of(kind)).unwrap()
 }
 
-/// Live object and patch.
+/// Parses an input into the live object and the patch.
 pub fn pair(input: &[u8]) -> Option<(Value, Value)> {
     match serde_json::from_slice(input).ok()? {
         Value::Array(both) => both.try_into().ok().map(|[live, patch]: [Value; 2]| (live, patch)),
@@ -105,7 +105,7 @@ fn merge_patches() {
     });
 }
 
-/// RFC 7386 (now 7396), section 2, word for word.
+/// Implements the pseudocode in section 2 of RFC 7386 (now RFC 7396) literally.
 fn rfc_7386(target: Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
     let mut target = match target {
@@ -130,18 +130,18 @@ fn json_patches() {
         if let Value::Array(operations) = patch {
             let reference = operations.iter().try_fold(live.clone(), rfc_6902);
             match (&result, reference) {
-                (Ok(found), Some(expected)) => assert!(same(found, &expected), "{found} is not {expected}"),
+                (Ok(found), Some(expected)) => assert!(same(found, &expected), "patch produced {found}, expected {expected}"),
                 (Err(_), None) => {}
-                (Ok(found), None) => panic!("made {found} of what is to be refused"),
-                // Bounds, and a result that is no object, are ours alone.
+                (Ok(found), None) => panic!("patch should have been rejected, but produced {found}"),
+                // Unlike the reference, the server enforces limits and requires the result to be an object.
                 (Err(refused), Some(expected)) => {
                     let why = refused.cause.clone().unwrap_or_default();
                     let bound = ["nests", "steps", "bytes", "makes the object"].iter().any(|word| why.contains(word));
                     let bound = bound || refused.code != 422;
-                    assert!(bound, "refused ({refused}) what makes {expected}");
+                    assert!(bound, "patch was rejected ({refused}), but should produce {expected}");
                 }
             }
-            // A patch of its tests alone changes nothing, or is refused.
+            // A patch with only `test` operations either changes nothing or is rejected.
             let tests: Vec<Value> = operations.iter().filter(|one| one["op"] == "test").cloned().collect();
             if let Ok(tested) = patched(Type::Json, (live, &Value::Array(tests))) {
                 assert_eq!(tested, *live);
@@ -151,7 +151,8 @@ fn json_patches() {
     });
 }
 
-/// One operation of RFC 6902, with the leniences that the module names; `None`: refused.
+/// Applies one RFC 6902 operation, with the deviations that the server's JSON Patch module documents. Returns `None` if
+/// it is rejected.
 fn rfc_6902(mut root: Value, operation: &Value) -> Option<Value> {
     let operation = operation.as_object()?;
     let text = |name: &str| operation.get(name)?.as_str();
@@ -202,7 +203,7 @@ fn pointer(path: &str) -> Option<Vec<String>> {
     path.strip_prefix('/')?.split('/').map(step).collect()
 }
 
-/// The pointer above, and the last step.
+/// Splits a JSON pointer into its parent and its last token.
 fn split(path: &str) -> Option<(&str, String)> {
     let last = pointer(path)?.pop()?;
     Some((&path[..path.rfind('/')?], last))
@@ -254,7 +255,7 @@ fn take(root: &mut Value, path: &str) -> Option<Value> {
     }
 }
 
-/// Equal, and numbers are equal by value, without rounding.
+/// Compares two values. Numbers are compared by value, without rounding.
 fn same(one: &Value, other: &Value) -> bool {
     match (one, other) {
         (Value::Number(one), Value::Number(other)) => {
@@ -284,16 +285,17 @@ fn strategic_merge_patches() {
             assert!(!null(once) || null(live), "{once} has a null");
             let unordered = !names(patch).iter().any(|name| name.starts_with("$setElementOrder"));
             if unordered && !directive(live) && is_told_apart(live, place(live)) && is_told_apart(patch, place(live)) {
-                // What is stored where nothing was live is not judged by its items; merging with it is.
+                // Items stored where there was no live value are not validated, but merging with them is, so the second
+                // patch may be rejected.
                 if let Ok(twice) = patched(Type::Strategic, (once, patch)) {
-                    assert_eq!(twice, *once, "twice is not once");
+                    assert_eq!(twice, *once, "patch is not idempotent");
                 }
             }
             if !directive(patch) && !list(patch) && !directive(live) {
                 assert_eq!(Ok(once), patched(Type::Merge, (live, patch)).as_ref());
             }
         }
-        // The patch that a client computes of two objects without lists makes the one of the other.
+        // For two objects without lists, the patch that a client would compute turns the first into the second.
         if !list(live) && !list(patch) && live.is_object() && patch.is_object() && !null(live) && !null(patch) {
             let computed = difference(live, patch);
             if !directive(live) && !directive(patch) && depth(live) < 90 && depth(patch) < 90 {
@@ -304,7 +306,7 @@ fn strategic_merge_patches() {
     });
 }
 
-/// Nulls for what is gone, values for what is new or other.
+/// Returns the merge patch from `from` to `to`: nulls for removed fields, and values for added or changed ones.
 fn difference(from: &Value, to: &Value) -> Value {
     let (Value::Object(from), Value::Object(to)) = (from, to) else { return to.clone() };
     let gone = from.keys().filter(|name| !to.contains_key(*name)).map(|name| (name.clone(), Value::Null));
@@ -329,12 +331,12 @@ fn names(value: &Value) -> Vec<String> {
 fn directive(value: &Value) -> bool {
     let known = ["$setElementOrder", "$deleteFromPrimitiveList"];
     let is_one = |name: &String| {
-        ["$patch", "$retainKeys"].contains(&name.as_str()) || known.iter().any(|known| name.starts_with(known))
+        ["$patch", "$retainKeys"].contains(&name.as_str()) || known.iter().any(|prefix| name.starts_with(prefix))
     };
     names(value).iter().any(is_one)
 }
 
-/// A null outside of lists.
+/// Returns whether `value` contains a null outside of lists.
 fn null(value: &Value) -> bool {
     value.as_object().is_some_and(|fields| fields.values().any(|value| value.is_null() || null(value)))
 }
@@ -347,7 +349,8 @@ fn list(value: &Value) -> bool {
     }
 }
 
-/// True if no list that merges has two items of one merge key, or one scalar twice: which is meant is then a matter of taste.
+/// Returns whether no merged list contains a duplicate merge key or scalar. With duplicates, the correct result is
+/// ambiguous.
 fn is_told_apart(value: &Value, place: Place<'_>) -> bool {
     match value {
         Value::Object(fields) => {

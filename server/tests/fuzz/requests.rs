@@ -1,4 +1,4 @@
-//! What a request says before its body: path, query, Accept, selectors, continue tokens.
+//! Fuzzes the parts of a request that precede the body: path, query, `Accept` header, selectors and continue tokens.
 
 use super::driver::{Target, fuzz};
 use super::world;
@@ -10,7 +10,7 @@ use fairlead_proto::v1::{FieldValidation, Kind, Object, ObjectMeta, Service, Ser
 use fairlead_server::api::list::{self, Page, Selection, Unlisted};
 use fairlead_server::kube::accept::{Endpoint, Wanted, wanted};
 use fairlead_server::kube::failure::Failure;
-use fairlead_server::kube::request::{self, Asked, Path, Revision, Target as Named};
+use fairlead_server::kube::request::{self, Asked, Path, Revision, Target as RequestTarget};
 use fairlead_server::kube::table::Include;
 use fairlead_server::kube::view::{Selected, View};
 use fairlead_server::machine::Snapshot;
@@ -20,14 +20,14 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The lines of an input; what isn't UTF-8 is replaced.
+/// Splits an input into three lines, replacing invalid UTF-8.
 pub fn lines(input: &[u8]) -> [String; 3] {
     let text = String::from_utf8_lossy(input);
     let mut lines = text.splitn(3, '\n').map(str::to_owned);
     [(); 3].map(|()| lines.next().unwrap_or_default())
 }
 
-/// A refusal is a Status of a code that blames the client, and says why.
+/// Asserts that `failure` is a well-formed `Status` with one of the client error `codes`, and returns its message.
 pub fn refused(failure: &Failure, codes: &[u16]) -> String {
     assert!(codes.contains(&failure.code), "{} {}", failure.code, failure.message);
     let status = failure.status();
@@ -83,7 +83,7 @@ fn paths_and_queries() {
     fuzz(&Target { name: "request", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
 }
 
-/// A path that is understood is understood the same in its plainest form.
+/// Property: a valid path parses to the same result in its canonical form.
 fn path_law(raw: &str) -> String {
     let encoded = |segment: &str| format!("/{}", utf8_percent_encode(segment, NON_ALPHANUMERIC));
     match request::path(raw) {
@@ -106,7 +106,7 @@ fn path_law(raw: &str) -> String {
             for part in [&target.name, &target.subresource].into_iter().filter(|part| !part.is_empty()) {
                 plain += &encoded(part);
             }
-            let of = |target: &Named| {
+            let of = |target: &RequestTarget| {
                 (target.resource.kind, target.namespace.clone(), target.name.clone(), target.subresource.clone())
             };
             match request::path(&plain) {
@@ -119,7 +119,7 @@ fn path_law(raw: &str) -> String {
     }
 }
 
-/// A query that is understood is understood the same when it is written anew.
+/// Property: a valid query parses to the same options after being encoded again.
 fn query_law(raw: &str) -> String {
     let asked = match request::query(&Method::GET, raw) {
         Err(failure) => return refused(&failure, &[400, 422]),
@@ -209,7 +209,8 @@ fn accept_headers() {
     fuzz(&Target { name: "accept", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
 }
 
-/// What cannot be served changes nothing, nor does saying everything twice; a refusal lists what there is.
+/// Property: adding an unsupported media type or repeating the header does not change the result, and a format is only
+/// chosen for a route that serves it.
 fn accept_law(header: &str, endpoint: Endpoint) -> String {
     let found = wanted(header, endpoint);
     let clauses = header.split(',').count();
@@ -222,7 +223,7 @@ fn accept_law(header: &str, endpoint: Endpoint) -> String {
         }
     }
     match (&found, endpoint) {
-        (Ok(Wanted::Yaml), Endpoint::Watch | Endpoint::OpenApiV2) => panic!("{header}: YAML that is not served"),
+        (Ok(Wanted::Yaml), Endpoint::Watch | Endpoint::OpenApiV2) => panic!("{header}: chose YAML for a route that does not serve it"),
         (Ok(Wanted::OpenApiV2Protobuf), endpoint) => assert_eq!(endpoint, Endpoint::OpenApiV2),
         (Ok(Wanted::AggregatedDiscoveryV2), endpoint) => assert_eq!(endpoint, Endpoint::Discovery),
         _ => {}
@@ -263,7 +264,7 @@ fn selectors() {
     fuzz(&Target { name: "selectors", words: &words, structured: None, within: Duration::from_millis(500), law: &law });
 }
 
-/// Pairs of the words that are in a text: where a selector of it may match or not.
+/// Returns all pairs of words in `text`, as keys and values that a selector parsed from it may or may not match.
 fn pairs(text: &str) -> Vec<(String, String)> {
     let part = |char: char| !(char.is_alphanumeric() || "-_./".contains(char));
     let mut words: Vec<&str> = text.split(part).take(12).collect();
@@ -290,7 +291,8 @@ fn label_law(text: &str) -> String {
     format!("{found:?} {}", printed.chars().filter(|char| " in(!=<>".contains(*char)).collect::<String>())
 }
 
-/// What apimachinery's documentation says of a selector in its plainest form.
+/// A reference implementation of label selector matching, following apimachinery's documentation. `selector` must be in
+/// canonical form.
 fn matched(selector: &str, labels: &BTreeMap<String, String>) -> bool {
     let (mut depth, mut terms) = (0, vec![String::new()]);
     for char in selector.chars() {
@@ -361,7 +363,7 @@ fn continue_tokens() {
     fuzz(&Target { name: "continue", words: &words, structured: None, within: Duration::from_secs(1), law: &law });
 }
 
-/// A cluster in which services came, changed and went.
+/// Returns a cluster whose history includes created and deleted Services.
 fn changed() -> Snapshot {
     let mut snapshot = world::founded();
     let service = |namespace: &str, name: &str| {
@@ -381,7 +383,8 @@ fn changed() -> Snapshot {
     snapshot
 }
 
-/// Any token gives a page or a refusal; its pages are what a whole list of their revision has after the token.
+/// Property: any token yields either a page or an error. Together, its pages equal the remainder of the full list at
+/// their revision.
 fn page_law(snapshot: &Snapshot, input: &[u8]) -> String {
     let [token, limit, selector] = lines(input);
     let limit = limit.trim().parse().unwrap_or(3);

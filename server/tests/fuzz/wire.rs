@@ -1,8 +1,8 @@
-//! Mutations of protobuf that leave it protobuf: of fields, at any depth, with lengths that are right.
+//! Structure-aware protobuf mutations: they change fields at any depth and keep length prefixes correct.
 
 use super::mutate::{self, Random};
 
-/// A field, its bytes taken for fields where they can be.
+/// The value of a protobuf field. Length-delimited bytes are treated as a nested message if they parse as one.
 #[derive(Clone)]
 enum Held {
     Number(u64),
@@ -83,7 +83,8 @@ fn written(fields: &[(u64, Held)]) -> Vec<u8> {
     out
 }
 
-/// One mutation of a body; `None`: it is none.
+/// Applies one mutation to `input`, possibly copying a field from `other`. Returns `None` if either is not a Kubernetes
+/// protobuf body.
 pub fn mutated(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let mut fields = read(input.strip_prefix(b"k8s\0")?, 12)?;
     let other = read(other.strip_prefix(b"k8s\0")?, 12)?;
@@ -91,7 +92,7 @@ pub fn mutated(random: &mut Random, input: &[u8], other: &[u8]) -> Option<Vec<u8
     Some([b"k8s\0".as_slice(), &written(&fields)].concat())
 }
 
-/// A random field of any depth.
+/// Picks a random field at any depth.
 fn any<'a>(random: &mut Random, fields: &'a [(u64, Held)]) -> Option<&'a (u64, Held)> {
     let field = fields.get(random.below(fields.len()))?;
     match &field.1 {

@@ -1,4 +1,4 @@
-//! A small cluster as a value, made by admission and the machine alone.
+//! A small in-memory cluster, built with only admission and the state machine.
 
 use fairlead_proto::internal::v1::{Command, Entry, InitCluster, SetMachineVersion, command};
 use fairlead_proto::v1::{Object, WriteOptions};
@@ -6,7 +6,7 @@ use fairlead_server::api::admit::{self, Draw};
 use fairlead_server::machine::{MACHINE_VERSION, Snapshot};
 use serde_json::{Value, json};
 
-/// A cluster with the usual ranges and the namespaces `default`, `kube-system` and `shop`.
+/// Returns a cluster with the default address and port ranges, and the namespaces `default`, `kube-system` and `shop`.
 pub fn founded() -> Snapshot {
     let mut snapshot = Snapshot::default();
     let init = InitCluster {
@@ -23,26 +23,26 @@ pub fn founded() -> Snapshot {
     snapshot
 }
 
-/// Applies a command a second after the one before.
+/// Applies a command one second after the previous one, and asserts that it is accepted.
 pub fn run(snapshot: &mut Snapshot, kind: command::Kind) {
     let at_ms = snapshot.state.at_ms().max(1_700_000_000_000) + 1000;
     let applied = snapshot.apply(Entry { at_ms, command: Some(Command { kind: Some(kind) }), ..Entry::default() });
     assert!(applied.outcome.rejection.is_none(), "{:?}", applied.outcome.rejection);
 }
 
-/// Creates an object that must be accepted.
+/// Creates an object, and asserts that it is accepted.
 pub fn create(snapshot: &mut Snapshot, manifest: Value) {
     let admitted = admit::decode_value(manifest, &WriteOptions::default()).unwrap();
     let put = admit::create(&admitted, draw()).unwrap();
     run(snapshot, command::Kind::Put(put));
 }
 
-/// What a new object gets, always the same.
+/// Returns the fixed UID and name suffix that every new object gets.
 pub fn draw() -> Draw {
     Draw { uid: "0b7e1c1e-6d5d-4a70-9d3c-0a3a3f2b9c11".into(), suffix: "x7k2p".into() }
 }
 
-/// A manifest as a new object, as far as admission has its say.
+/// Runs a manifest through admission as a new object. Returns `None` if it is rejected.
 pub fn admitted(manifest: Value) -> Option<Object> {
     let admitted = admit::decode_value(manifest, &WriteOptions::default()).ok()?;
     admit::create(&admitted, draw()).ok()?.object.map(|object| *object)

@@ -1,4 +1,4 @@
-//! How long ago something was, for people: two or three digits that matter (apimachinery's util/duration).
+//! Formats ages for display with two or three significant digits, like apimachinery's util/duration.
 
 use jiff::Timestamp;
 
@@ -7,19 +7,20 @@ const HOUR: i64 = 60 * MINUTE;
 const DAY: i64 = 24 * HOUR;
 const YEAR: i64 = 365 * DAY;
 
-/// How long before `now` (seconds since 1970) an RFC 3339 instant was; `<unknown>` if it is none, `<invalid>` if it is later.
+/// Formats the time from an RFC 3339 `instant` to `now` (seconds since the Unix epoch). Returns `<unknown>` if
+/// `instant` cannot be parsed, and `<invalid>` if it is more than a second in the future.
 #[must_use]
 pub fn age(instant: &str, now: i64) -> String {
     seconds(instant).map_or_else(|| "<unknown>".to_owned(), |then| human_duration(now.saturating_sub(then)))
 }
 
-/// An RFC 3339 instant as seconds since 1970.
+/// Parses an RFC 3339 timestamp into seconds since the Unix epoch.
 pub(super) fn seconds(instant: &str) -> Option<i64> {
     instant.parse().ok().map(Timestamp::as_second)
 }
 
-/// A number of seconds as Kubernetes' `HumanDuration` prints it. One second less than none still counts as none, since clocks
-/// differ; less than that is `<invalid>`.
+/// Formats `seconds` like Kubernetes' `HumanDuration`. To tolerate clock skew, -1 is shown as `0s`; anything lower is
+/// `<invalid>`.
 #[must_use]
 pub fn human_duration(seconds: i64) -> String {
     let two = |whole: i64, part: i64, units: [&str; 2]| match (whole, part, units) {
@@ -47,7 +48,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn durations_are_kubernetes() {
+    fn formats_durations_like_kubernetes() {
         for (seconds, expected) in [
             (i64::MIN, "<invalid>"),
             (-2, "<invalid>"),
@@ -82,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_of_the_instant_that_is_given() {
+    fn age_is_relative_to_given_time() {
         let instant = "2023-11-14T22:13:20Z";
         for (now, expected) in [
             (1_700_000_000, "0s"),
@@ -99,7 +100,7 @@ mod tests {
         }
     }
 
-    /// Reads a duration back.
+    /// Parses the output of [`human_duration`] back into seconds.
     fn read(text: &str) -> i64 {
         let mut total = 0;
         let mut digits = 0;
@@ -123,14 +124,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_said_is_at_most_an_eighth_too_little(seconds in 0i64..20 * YEAR) {
-            let said = read(&human_duration(seconds));
-            prop_assert!(said <= seconds && (seconds - said) * 8 <= seconds, "{}", human_duration(seconds));
+        fn rounds_down_by_at_most_one_eighth(seconds in 0i64..20 * YEAR) {
+            let displayed = read(&human_duration(seconds));
+            prop_assert!(displayed <= seconds && (seconds - displayed) * 8 <= seconds, "{}", human_duration(seconds));
         }
 
         #[test]
-        fn a_longer_time_is_never_said_to_be_shorter(one in 0i64..20 * YEAR, more in 0i64..DAY) {
-            prop_assert!(read(&human_duration(one)) <= read(&human_duration(one + more)));
+        fn formatting_is_monotonic(seconds in 0i64..20 * YEAR, extra in 0i64..DAY) {
+            prop_assert!(read(&human_duration(seconds)) <= read(&human_duration(seconds + extra)));
         }
     }
 }

@@ -1,14 +1,15 @@
-//! The columns of tables: names, types and priorities are Kubernetes'. Clients show those of priority 1 only if asked (`-o wide`).
+//! Table column definitions. Names, types and priorities match Kubernetes. Clients show priority 1 columns only with
+//! `-o wide`.
 
 use crate::kube::table::Of;
 use serde_json::{Value, json};
 
-/// A column that is always shown: name and description.
+/// Defines a column that is always shown.
 const fn narrow(name: &'static str, description: &'static str) -> Column {
     Column { name, description, priority: 0 }
 }
 
-/// A column that is shown with `-o wide`.
+/// Defines a column that is shown only with `-o wide`.
 const fn wide(name: &'static str, description: &'static str) -> Column {
     Column { name, description, priority: 1 }
 }
@@ -22,7 +23,7 @@ struct Column {
 const NAME: Column = narrow("Name", "Name of the object, unique among objects of its kind in its namespace.");
 const AGE: Column = narrow("Age", "Time since the object was created.");
 
-/// The columns of a table, in the order of a row's cells: `columnDefinitions`.
+/// Returns a table's `columnDefinitions`, in the same order as a row's cells.
 #[must_use]
 pub fn columns(of: Of) -> Value {
     let between: &[Column] = match of {
@@ -30,12 +31,13 @@ pub fn columns(of: Of) -> Value {
         Of::Node => NODE,
         Of::Pod => POD,
         Of::Service => SERVICE,
-        Of::Endpoints => &[NAME, narrow("Endpoints", "Addresses and ports that are ready."), AGE],
+        Of::Endpoints => &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE],
         Of::Event => EVENT,
         Of::EndpointSlice => SLICE,
-        Of::Lease => &[NAME, narrow("Holder", "Who holds the lease."), AGE],
-        Of::ServiceCidr => &[NAME, narrow("CIDRs", "Ranges that addresses of services are taken from."), AGE],
-        // Kubernetes has a cell for the age but no column, so that kubectl doesn't show it.
+        Of::Lease => &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE],
+        Of::ServiceCidr => &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE],
+        // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
+        // has one.
         Of::IpAddress => &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE],
     };
     between
@@ -55,49 +57,49 @@ pub fn columns(of: Of) -> Value {
 
 const NODE: &[Column] = &[
     NAME,
-    narrow("Status", "Whether the node is ready, and whether pods may be placed on it."),
-    narrow("Roles", "Roles of the node, by its labels."),
+    narrow("Status", "Whether the node is ready, and whether it is marked unschedulable."),
+    narrow("Roles", "Roles of the node, taken from its labels."),
     AGE,
     narrow("Version", "Version of the node's agent."),
     wide("Internal-IP", "First internal address of the node."),
     wide("External-IP", "First external address of the node."),
     wide("OS-Image", "Operating system of the node."),
-    wide("Kernel-Version", "Kernel of the node."),
-    wide("Container-Runtime", "Container runtime of the node, with its version."),
+    wide("Kernel-Version", "Kernel version of the node."),
+    wide("Container-Runtime", "Name and version of the node's container runtime."),
 ];
 
 const POD: &[Column] = &[
     NAME,
-    narrow("Ready", "Containers that are ready, of all."),
-    narrow("Status", "State of the pod's containers, as one word."),
-    narrow("Restarts", "How often containers were started again, and how long ago the last was."),
+    narrow("Ready", "Number of ready containers out of the total."),
+    narrow("Status", "Aggregate status of the pod's containers."),
+    narrow("Restarts", "Number of container restarts, and the time since the last one."),
     AGE,
-    wide("IP", "First address of the pod."),
-    wide("Node", "Node that the pod is on."),
-    wide("Nominated Node", "Node that room is being made on for the pod."),
-    wide("Readiness Gates", "Conditions beyond its containers that the pod waits for: those that are true, of all."),
+    wide("IP", "Primary IP address of the pod."),
+    wide("Node", "Node that hosts the pod."),
+    wide("Nominated Node", "Node on which other pods are being preempted to make room for this pod."),
+    wide("Readiness Gates", "Number of satisfied readiness gates out of the total."),
 ];
 
 const SERVICE: &[Column] = &[
     NAME,
-    narrow("Type", "How the service is exposed."),
-    narrow("Cluster-IP", "First virtual address of the service."),
-    narrow("External-IP", "Addresses of the service that are reached from outside."),
-    narrow("Port(s)", "Ports of the service, with node ports."),
+    narrow("Type", "How the Service is exposed."),
+    narrow("Cluster-IP", "Primary ClusterIP of the Service."),
+    narrow("External-IP", "External addresses of the Service."),
+    narrow("Port(s)", "Ports of the Service, with their NodePorts and protocols."),
     AGE,
-    wide("Selector", "Labels of the pods that traffic goes to."),
+    wide("Selector", "Label selector for the pods that receive the Service's traffic."),
 ];
 
 const EVENT: &[Column] = &[
-    narrow("Last Seen", "Time since it happened last."),
-    narrow("Type", "Normal, or a warning."),
-    narrow("Reason", "What happened, as one word."),
-    narrow("Object", "What it happened to."),
-    wide("Subobject", "The part of the object that it happened to."),
-    wide("Source", "Who tells of it."),
-    narrow("Message", "What happened, as a sentence."),
-    wide("First Seen", "Time since it happened first."),
-    wide("Count", "How often it happened."),
+    narrow("Last Seen", "Time since the most recent occurrence of the event."),
+    narrow("Type", "Type of the event: Normal or Warning."),
+    narrow("Reason", "Short, machine-readable reason for the event."),
+    narrow("Object", "Object that the event is about."),
+    wide("Subobject", "Part of the object that the event is about."),
+    wide("Source", "Component that reported the event."),
+    narrow("Message", "Human-readable description of the event."),
+    wide("First Seen", "Time since the first occurrence of the event."),
+    wide("Count", "Number of times the event has occurred."),
     wide("Name", NAME.description),
 ];
 

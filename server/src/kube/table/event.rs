@@ -1,11 +1,11 @@
-//! Rows of events.
+//! Table rows for Events.
 
 use crate::kube::table::{age, at, name, number, text, text_or};
 use serde_json::Value;
 
 pub(super) fn event(object: &Value, now: i64) -> Vec<Value> {
     let text = |path: &[&str]| text(object, path);
-    // Who reports in the newer way has one time, and a series if it happened again.
+    // Newer reporters set only `eventTime`, and add a `series` if the event recurs.
     let first = Some(text(&["firstTimestamp"])).filter(|time| !time.is_empty()).unwrap_or(text(&["eventTime"]));
     let last = Some(text(&["lastTimestamp"])).filter(|time| !time.is_empty()).unwrap_or(first);
     let (last, count) = match at(object, &["series"]) {

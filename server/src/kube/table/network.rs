@@ -1,10 +1,10 @@
-//! Rows of services, their endpoints and their addresses.
+//! Table rows for Services, Endpoints, EndpointSlices, ServiceCIDRs and IPAddresses.
 
 use crate::kube::table::{NONE, at, created, list, name, number, text, texts};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// How many endpoints and ports are named; of the rest, the number is.
+/// Maximum number of endpoints or ports listed in a cell. The rest are only counted.
 const SHOWN: usize = 3;
 
 pub(super) fn service(object: &Value, now: i64) -> Vec<Value> {
@@ -20,7 +20,7 @@ pub(super) fn service(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// Where a service is reached from outside; it goes by the type.
+/// Formats the External-IP cell, whose content depends on the Service type.
 fn external(object: &Value) -> String {
     let own = || texts(object, &["spec", "externalIPs"]).into_iter();
     let (addresses, none): (Vec<&str>, _) = match text(object, &["spec", "type"]) {
@@ -32,7 +32,7 @@ fn external(object: &Value) -> String {
     if addresses.is_empty() { none.to_owned() } else { addresses.join(",") }
 }
 
-/// Addresses that a load balancer gave, or else host names; sorted, each once.
+/// Returns the IP address, or else the hostname, of each load balancer ingress, sorted and deduplicated.
 fn balancer(object: &Value) -> BTreeSet<&str> {
     let ingress = list(object, &["status", "loadBalancer", "ingress"]).iter();
     let named = |one| [text(one, &["ip"]), text(one, &["hostname"])].into_iter().find(|name| !name.is_empty());
@@ -61,7 +61,8 @@ pub(super) fn endpoints(object: &Value, now: i64) -> Vec<Value> {
     vec![name(object), ready(object).into(), created(object, now)]
 }
 
-/// Addresses that are ready, each with each port of its subset; of a subset without ports, as headless services may have, alone.
+/// Formats each ready address with each port of its subset. In a subset without ports, which headless Services may
+/// have, the address appears alone.
 fn ready(object: &Value) -> String {
     let subsets = list(object, &["subsets"]);
     if subsets.is_empty() {
@@ -105,7 +106,7 @@ pub(super) fn endpoint_slice(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// The first few of many.
+/// A list that keeps its first [`MAX_SHOWN`] items and counts the rest.
 #[derive(Default)]
 struct Few {
     shown: Vec<String>,

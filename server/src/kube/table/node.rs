@@ -1,12 +1,12 @@
-//! Rows of nodes, namespaces and leases.
+//! Table rows for Nodes, Namespaces and Leases.
 
 use crate::kube::table::{NONE, condition, created, list, name, text, text_or};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Before the role in a label's key.
+/// The prefix of label keys whose suffix is a role.
 const ROLE_PREFIX: &str = "node-role.kubernetes.io/";
-/// A label whose value is the role.
+/// The label whose value is a role.
 const ROLE: &str = "kubernetes.io/role";
 const UNKNOWN: &str = "<unknown>";
 
@@ -38,7 +38,7 @@ fn status(object: &Value) -> String {
     let ready = match condition(object, "Ready") {
         "" => "Unknown",
         "True" => "Ready",
-        // A node that isn't heard from any more, too: its condition is "Unknown".
+        // This includes a node whose heartbeats have stopped, whose condition is "Unknown".
         _ => "NotReady",
     };
     let closed = object.pointer("/spec/unschedulable").and_then(Value::as_bool) == Some(true);

@@ -1,11 +1,11 @@
-//! Rows of pods. The status is one word for what all containers do: the pod's own reason, that of an init container that holds
-//! it up, or that of a container; a deletion under way comes before all of them.
+//! Table rows for Pods. The Status cell summarizes all containers in one word: the pod's own reason, the reason of a
+//! blocking init container, or the reason of an app container. A pending deletion takes precedence over all of them.
 
 use crate::kube::table::age::seconds;
 use crate::kube::table::{NONE, at, condition, created, human_duration, list, name, number, text, text_or};
 use serde_json::{Value, json};
 
-/// The reason of pods whose node isn't heard from any more.
+/// The status reason of a pod whose node is unreachable.
 const NODE_LOST: &str = "NodeLost";
 
 pub(super) fn pod(object: &Value, now: i64) -> Vec<Value> {
@@ -30,7 +30,7 @@ pub(super) fn pod(object: &Value, now: i64) -> Vec<Value> {
     ]
 }
 
-/// A row's conditions: that a pod is through, whatever came of it.
+/// Returns the row conditions of a pod: `Completed` if it has succeeded or failed, and otherwise `None`.
 pub(super) fn conditions(object: &Value) -> Option<Value> {
     let (reason, message) = match text(object, &["status", "phase"]) {
         "Succeeded" => ("Succeeded", "The pod has completed successfully."),
@@ -40,7 +40,7 @@ pub(super) fn conditions(object: &Value) -> Option<Value> {
     Some(json!([{"type": "Completed", "status": "True", "reason": reason, "message": message}]))
 }
 
-/// Readiness gates whose condition is true, of all.
+/// Formats the number of satisfied readiness gates out of the total.
 fn gates(object: &Value) -> String {
     let gates = list(object, &["spec", "readinessGates"]);
     if gates.is_empty() {
@@ -50,14 +50,14 @@ fn gates(object: &Value) -> String {
     format!("{}/{}", open.count(), gates.len())
 }
 
-/// What is seen of a pod's containers.
+/// A summary of a pod's container statuses.
 #[derive(Default)]
 struct Seen {
     reason: String,
     ready: usize,
     containers: usize,
     restarts: i64,
-    /// Seconds since 1970.
+    /// The time of the most recent restart, in seconds since the Unix epoch.
     last_restart: Option<i64>,
 }
 
@@ -76,7 +76,7 @@ impl Seen {
         }
         let (of_sidecars, initializing) = seen.init_containers(object);
         if !initializing || condition(object, "Initialized") == "True" {
-            // Restarts of init containers that are through don't count any more.
+            // Restarts of completed init containers no longer count.
             (seen.restarts, seen.last_restart) = of_sidecars;
             seen.app_containers(object);
         }
@@ -90,8 +90,8 @@ impl Seen {
         seen
     }
 
-    /// Goes through init containers up to the first that holds the pod up. The answer: restarts of sidecars, and whether there
-    /// is one that does.
+    /// Adds the init containers, up to the first one that blocks the pod. Returns the sidecars' restart count and last
+    /// restart time, and whether an init container is blocking.
     fn init_containers(&mut self, object: &Value) -> ((i64, Option<i64>), bool) {
         let specs = list(object, &["spec", "initContainers"]);
         let mut of_sidecars = (0, None);
@@ -125,7 +125,7 @@ impl Seen {
         (of_sidecars, false)
     }
 
-    /// Goes through the other containers, the first last, so that its reason wins.
+    /// Adds the app containers in reverse order, so that the first container's reason wins.
     fn app_containers(&mut self, object: &Value) {
         let mut running = false;
         for status in list(object, &["status", "containerStatuses"]).iter().rev() {
@@ -142,7 +142,7 @@ impl Seen {
                 self.ready += 1;
             }
         }
-        // One that still runs means that the pod isn't through.
+        // The pod has not completed while any container is still running.
         if running && self.reason == "Completed" {
             let ready = condition(object, "Ready") == "True";
             self.reason = if ready { "Running" } else { "NotReady" }.to_owned();
@@ -156,12 +156,12 @@ fn is_ready(status: &Value) -> bool {
     at(status, &["ready"]).as_bool() == Some(true)
 }
 
-/// An init container that runs on beside the others (KEP-753).
+/// Returns whether an init container is a sidecar, which keeps running alongside the app containers (KEP-753).
 fn is_sidecar(spec: &Value) -> bool {
     text(spec, &["restartPolicy"]) == "Always"
 }
 
-/// When a container ended before it was started again.
+/// Returns when the container's previous instance terminated, in seconds since the Unix epoch.
 fn last_end(status: &Value) -> Option<i64> {
     seconds(text(status, &["lastState", "terminated", "finishedAt"]))
 }

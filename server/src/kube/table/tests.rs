@@ -1,4 +1,4 @@
-//! Cells of Kubernetes' documented behaviour, and laws of all tables.
+//! Tests cells against Kubernetes' documented behaviour, and the invariants of all tables.
 
 use super::*;
 use proptest::prelude::*;
@@ -17,7 +17,7 @@ const ALL: [Of; 10] = [
     Of::IpAddress,
 ];
 
-/// An object that is five days and three hours old.
+/// Returns an object that is five days and three hours old, with the fields of `overrides` merged in.
 fn object(more: Value) -> Value {
     let mut object = json!({"metadata": {"name": "x", "creationTimestamp": "2023-11-09T19:13:20Z"}});
     for (key, value) in more.as_object().unwrap() {
@@ -30,7 +30,7 @@ fn object(more: Value) -> Value {
     object
 }
 
-/// The cells, without those of name and age.
+/// Returns an object's cells, except for Name and Age.
 fn cells(of: Of, more: Value) -> Vec<String> {
     let row = row(of, &object(more), NOW);
     let names = names(of);
@@ -44,7 +44,7 @@ fn names(of: Of) -> Vec<String> {
 }
 
 #[test]
-fn columns_have_kubernetes_names_and_priorities() {
+fn columns_match_kubernetes_names_and_priorities() {
     for (of, narrow, wide) in [
         (Of::Namespace, "Name Status Age", ""),
         (
@@ -75,7 +75,7 @@ fn columns_have_kubernetes_names_and_priorities() {
 }
 
 #[test]
-fn a_row_begins_with_the_name_and_has_the_age() {
+fn rows_include_name_and_age() {
     for of in ALL.into_iter().filter(|of| *of != Of::Event) {
         let row = row(of, &object(json!({})), NOW);
         assert_eq!(row[0], "x");
@@ -88,7 +88,7 @@ fn a_row_begins_with_the_name_and_has_the_age() {
 }
 
 #[test]
-fn a_service_shows_its_addresses_and_ports_by_type() {
+fn service_addresses_and_ports_depend_on_type() {
     let ingress = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}, {"hostname": "lb.example.com"}, {}, {"ip": "192.0.2.10"}]}});
     for (spec, status, expected) in [
         (json!({"type": "ClusterIP", "clusterIPs": ["10.0.0.1", "fd00::1"]}), json!({}), "ClusterIP 10.0.0.1 <none>"),
@@ -125,7 +125,7 @@ fn a_service_shows_its_addresses_and_ports_by_type() {
 }
 
 #[test]
-fn endpoints_show_three_and_how_many_more() {
+fn endpoints_are_truncated_after_three() {
     let addresses = |count: usize| (1..=count).map(|at| json!({"ip": format!("10.0.0.{at}")})).collect::<Value>();
     let subset = |count: usize, ports: Value| json!({"addresses": addresses(count), "ports": ports});
     let shown = |subsets: Value| cells(Of::Endpoints, json!({"subsets": subsets})).remove(0);
@@ -142,7 +142,7 @@ fn endpoints_show_three_and_how_many_more() {
 }
 
 #[test]
-fn slices_show_ports_and_addresses() {
+fn slice_shows_ports_and_addresses() {
     let slice = |ports: Value, endpoints: Value| {
         cells(Of::EndpointSlice, json!({"addressType": "IPv4", "ports": ports, "endpoints": endpoints}))
     };
@@ -153,7 +153,7 @@ fn slices_show_ports_and_addresses() {
 }
 
 #[test]
-fn a_node_shows_readiness_roles_and_what_it_runs() {
+fn node_shows_status_roles_and_system_info() {
     let ready = |status: &str| json!({"conditions": [{"type": "MemoryPressure", "status": "True"}, {"type": "Ready", "status": status}]});
     let open = json!({});
     let closed = json!({"unschedulable": true});
@@ -183,7 +183,7 @@ fn a_node_shows_readiness_roles_and_what_it_runs() {
 }
 
 #[test]
-fn small_kinds_show_their_one_cell() {
+fn renders_namespace_lease_cidr_and_ip_address_cells() {
     assert_eq!(cells(Of::Namespace, json!({"status": {"phase": "Active"}})), ["Active"]);
     assert_eq!(cells(Of::Lease, json!({"spec": {"holderIdentity": "n1"}})), ["n1"]);
     assert_eq!(
@@ -197,13 +197,13 @@ fn small_kinds_show_their_one_cell() {
     assert_eq!(parent(json!({"group": "Example.com", "resource": "vips", "name": "A"})), "vips.example.com/A");
 }
 
-/// Ready, status and restarts of a pod.
+/// Returns the Ready, Status and Restarts cells of a pod, joined by spaces.
 fn pod(more: Value) -> String {
     cells(Of::Pod, more)[..3].join(" ")
 }
 
 #[test]
-fn a_pod_shows_what_its_containers_do() {
+fn pod_status_summarizes_containers() {
     let two = json!({"containers": [{"name": "a"}, {"name": "b"}]});
     let running = json!({"ready": true, "state": {"running": {}}});
     let waiting = |reason: &str| json!({"restartCount": 3, "state": {"waiting": {"reason": reason}}});
@@ -237,7 +237,7 @@ fn a_pod_shows_what_its_containers_do() {
 }
 
 #[test]
-fn init_containers_that_hold_a_pod_up_show_first() {
+fn blocking_init_container_determines_status() {
     let spec = json!({"containers": [{"name": "a"}], "initContainers": [{"name": "i"}, {"name": "j"}]});
     let done = json!({"name": "i", "restartCount": 2, "state": {"terminated": {"exitCode": 0}}});
     let second = |state: Value| json!([done, {"name": "j", "restartCount": 1, "state": state}]);
@@ -276,7 +276,7 @@ fn sidecars_count_as_containers() {
 }
 
 #[test]
-fn the_last_restart_is_said_with_the_number_of_restarts() {
+fn restarts_include_time_since_last_restart() {
     let ended = |at: &str| json!({"terminated": {"finishedAt": at}});
     let statuses = json!([
         {"restartCount": 2, "lastState": ended("2023-11-14T22:03:20Z")},
@@ -288,7 +288,7 @@ fn the_last_restart_is_said_with_the_number_of_restarts() {
 }
 
 #[test]
-fn a_pod_under_deletion_is_terminating_unless_it_is_through_or_its_node_lost() {
+fn deleted_pod_is_terminating_unless_completed_or_node_lost() {
     let deleted =
         |status: Value| pod(json!({"metadata": {"deletionTimestamp": "2023-11-14T22:13:00Z"}, "status": status}));
     assert_eq!(deleted(json!({"phase": "Running"})), "0/0 Terminating 0");
@@ -299,7 +299,7 @@ fn a_pod_under_deletion_is_terminating_unless_it_is_through_or_its_node_lost() {
 }
 
 #[test]
-fn a_pod_shows_where_it_is_and_its_gates() {
+fn pod_wide_columns_show_ip_node_and_gates() {
     let wide = |more: Value| cells(Of::Pod, more)[3..].to_vec();
     assert_eq!(wide(json!({})), ["<none>"; 4]);
     let spec = json!({"nodeName": "n1", "readinessGates": [{"conditionType": "a"}, {"conditionType": "b"}, {"conditionType": "c"}]});
@@ -309,7 +309,7 @@ fn a_pod_shows_where_it_is_and_its_gates() {
 }
 
 #[test]
-fn a_table_has_the_form_that_clients_read() {
+fn table_has_kubernetes_structure() {
     let service = json!({"kind": "Service", "apiVersion": "v1", "metadata": {"name": "a", "uid": "u"}, "spec": {"type": "ClusterIP"}});
     let shape = |include| Shape { metadata: json!({"resourceVersion": "7"}), include, now: NOW, ..Shape::default() };
     let made = |shape| table(Of::Service, [&service].into_iter(), shape);
@@ -338,7 +338,7 @@ fn a_table_has_the_form_that_clients_read() {
 }
 
 #[test]
-fn only_rows_of_pods_that_are_through_have_conditions() {
+fn only_completed_pods_have_row_conditions() {
     let rows = |of, phase: &str| {
         table(of, [&json!({"status": {"phase": phase}})].into_iter(), Shape::default())["rows"].clone()
     };
@@ -351,14 +351,14 @@ fn only_rows_of_pods_that_are_through_have_conditions() {
 }
 
 #[test]
-fn metadata_alone_is_an_object_of_its_own_kind() {
+fn partial_metadata_contains_only_metadata() {
     let of = |metadata: Value| json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata});
     assert_eq!(partial(&json!({"metadata": {"name": "a"}, "spec": {}}), Version::V1), of(json!({"name": "a"})));
     assert_eq!(partial(&json!({}), Version::V1), of(json!({})));
 }
 
 #[test]
-fn what_to_include_is_read_from_the_query() {
+fn parses_include_object() {
     for (text, expected) in
         [("", Include::Metadata), ("Metadata", Include::Metadata), ("Object", Include::Object), ("None", Include::None)]
     {
@@ -368,7 +368,7 @@ fn what_to_include_is_read_from_the_query() {
     assert!(why.ends_with("Invalid value: \"all\": must be 'Metadata', 'Object', 'None', or empty"), "{why}");
 }
 
-/// JSON whose keys are those that rows are made of, with values of any type.
+/// Generates JSON with the keys that rows read and values of arbitrary types.
 fn any_value() -> impl Strategy<Value = Value> {
     let keys = prop::sample::select(vec![
         "metadata",
@@ -425,7 +425,7 @@ fn any_value() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn whatever_an_object_is_its_row_has_a_text_for_each_column(object in any_value(), now in any::<i64>()) {
+    fn any_object_has_string_cell_per_column(object in any_value(), now in any::<i64>()) {
         for of in ALL {
             let row = row(of, &object, now);
             prop_assert_eq!(row.len(), names(of).len());
@@ -434,12 +434,12 @@ proptest! {
     }
 
     #[test]
-    fn a_few_of_many_account_for_all(count in 0usize..40, ports in 1usize..4) {
+    fn truncated_endpoints_count_adds_up(count in 0usize..40, ports in 1usize..4) {
         let addresses: Value = (0..count).map(|at| json!({"ip": at.to_string()})).collect();
         let ports_of: Value = (0..ports).map(|at| json!({"port": at})).collect();
         let shown = cells(Of::Endpoints, json!({"subsets": [{"addresses": addresses, "ports": ports_of}]})).remove(0);
         let (named, more) = shown.split_once(" + ").unwrap_or((&shown, "0 "));
-        let named = named.split(',').filter(|one| !one.is_empty()).count();
+        let named = named.split(',').filter(|item| !item.is_empty()).count();
         let more: usize = more.split(' ').next().unwrap().parse().unwrap();
         prop_assert_eq!(named + more, count * ports);
         prop_assert_eq!(named, 3.min(count * ports));
