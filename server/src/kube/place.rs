@@ -1,38 +1,38 @@
-//! Places in an object, and what Kubernetes' OpenAPI definitions say of each: fields, items, how lists and maps merge. Pure.
+//! A cursor into Kubernetes' OpenAPI definitions, for looking up fields, list items and merge strategies.
 //!
-//! Definitions are JSON by name ("io.k8s.api.core.v1.Service"), in OpenAPI's form; a `$ref`, alone or in an `allOf`, is
-//! followed by its last segment.
+//! Definitions are OpenAPI schemas in JSON, keyed by name (`io.k8s.api.core.v1.Service`). A `$ref`, on its own or
+//! inside an `allOf`, is resolved by its last path segment.
 
 use serde_json::{Map, Value};
 
-/// Definitions by name.
+/// OpenAPI schemas, keyed by definition name.
 pub type Definitions = Map<String, Value>;
 
 /// How a list merges in server-side apply (`x-kubernetes-list-type`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum List<'a> {
-    /// As a whole.
+    /// The list is owned and replaced as a whole.
     Atomic,
-    /// Of scalars, each of which is there once.
+    /// The list holds unique scalars.
     Set,
-    /// Of objects, told apart by these fields.
+    /// The list holds objects that are identified by these key fields.
     Map(Vec<&'a str>),
 }
 
-/// A place in an object.
+/// A position in an object's OpenAPI schema, with references resolved.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
     definitions: &'a Definitions,
-    /// The definition's name, if it is one.
+    /// The name of the definition at this position, or `None` for an inline schema.
     name: Option<&'a str>,
-    /// The schema where it is said.
+    /// The schema as written at this position, which may be a reference.
     said: &'a Value,
-    /// The definition that it refers to; `said` itself if none.
+    /// The definition that `declared` refers to, or `declared` itself if it is not a reference.
     meant: &'a Value,
 }
 
 impl<'a> Place<'a> {
-    /// The whole of an object.
+    /// Returns a cursor at the root of the definition `name`, or `None` if there is no such definition.
     #[must_use]
     pub fn of(definitions: &'a Definitions, name: &str) -> Option<Self> {
         let (name, meant) = definitions.get_key_value(name)?;
@@ -47,13 +47,13 @@ impl<'a> Place<'a> {
         Self { definitions: self.definitions, name, said, meant }
     }
 
-    /// The name of the definition here, such as `io.k8s.api.core.v1.ServicePort`.
+    /// Returns the name of the definition at this position, such as `io.k8s.api.core.v1.ServicePort`.
     #[must_use]
     pub fn name(self) -> Option<&'a str> {
         self.name
     }
 
-    /// A field of an object, or a value of a map; `None`: the schema has none of this name.
+    /// Descends into an object field or map value. Returns `None` if the schema has no such field.
     #[must_use]
     pub fn field(self, name: &str) -> Option<Self> {
         let own = self.meant.get("properties").and_then(|fields| fields.get(name));
@@ -61,19 +61,21 @@ impl<'a> Place<'a> {
         own.or_else(any).map(|said| self.at(said))
     }
 
-    /// An item of a list.
+    /// Descends into the items of a list. Returns `None` if the schema is not a list.
     #[must_use]
     pub fn item(self) -> Option<Self> {
         self.meant.get("items").map(|said| self.at(said))
     }
 
-    /// A word of the schema such as `type` or `x-kubernetes-list-type`: of the place itself, else of what it refers to.
+    /// Returns the value of a schema keyword such as `type` or `x-kubernetes-list-type`.
+    ///
+    /// A keyword at this position takes precedence over one in the referenced definition.
     #[must_use]
     pub fn says(self, word: &str) -> Option<&'a Value> {
         self.said.get(word).or_else(|| self.meant.get(word))
     }
 
-    /// How the list here merges in server-side apply; atomic where nothing is said.
+    /// Returns how this list merges in server-side apply. The default is [`ListType::Atomic`].
     #[must_use]
     pub fn list(self) -> List<'a> {
         match self.says("x-kubernetes-list-type").and_then(Value::as_str) {
@@ -86,21 +88,22 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// True if the map or object here is owned as a whole (`x-kubernetes-map-type: atomic`).
+    /// Returns `true` if this map or object is owned as a whole (`x-kubernetes-map-type: atomic`).
     #[must_use]
     pub fn is_atomic_map(self) -> bool {
         self.says("x-kubernetes-map-type").and_then(Value::as_str) == Some("atomic")
     }
 
-    /// The field that tells items of the list here apart in a strategic merge patch (`x-kubernetes-patch-merge-key`); `None`:
-    /// items are scalars, or the list is replaced.
+    /// Returns the field that identifies this list's items in a strategic merge patch (`x-kubernetes-patch-merge-key`).
+    ///
+    /// Returns `None` if the items are scalars or if a patch replaces the list.
     #[must_use]
     pub fn merge_key(self) -> Option<&'a str> {
         self.says("x-kubernetes-patch-merge-key").and_then(Value::as_str)
     }
 
-    /// True if a strategic merge patch has this strategy here: `merge`, `replace` or `retainKeys`
-    /// (`x-kubernetes-patch-strategy`, several joined by commas).
+    /// Returns `true` if the comma-separated `x-kubernetes-patch-strategy` includes `strategy`, which is `merge`,
+    /// `replace` or `retainKeys`.
     #[must_use]
     pub fn has_strategy(self, strategy: &str) -> bool {
         let said = self.says("x-kubernetes-patch-strategy").and_then(Value::as_str).unwrap_or_default();

@@ -1,9 +1,14 @@
-//! Bodies of requests in Kubernetes' protobuf form, as the JSON that the same client would have sent. Pure.
+//! Decodes request bodies in Kubernetes' protobuf encoding into the JSON that the same client would have sent.
 //!
-//! A body is `k8s\0` and a `runtime.Unknown`: the kind, and the object's bytes (apimachinery's runtime/serializer/protobuf).
-//! Messages are those of `protobuf/messages.txt`. Laws: fields of unknown number are skipped; zeros of fields that JSON would
-//! omit are omitted; any other input, cut short or hostile, is an error. Bounds: `BODY` bytes and `VALUES` values. No message of
-//! ours may be within itself, so that nesting needs no bound: what is skipped is not descended into.
+//! A body is `k8s\0` followed by a `runtime.Unknown` envelope, which holds the kind and the encoded object
+//! (apimachinery `runtime/serializer/protobuf`). The messages are defined in `protobuf/messages.txt`.
+//!
+//! Invariants:
+//! - Fields with unknown numbers are skipped.
+//! - Zero values are omitted wherever Kubernetes' JSON omits them.
+//! - Truncated or otherwise malformed input returns an error.
+//! - A body is limited to `MAX_BODY_BYTES` bytes and `MAX_VALUES` values. Nesting needs no limit, because no message is
+//!   recursive and skipped fields are not parsed.
 
 mod schema;
 mod wire;
@@ -13,27 +18,27 @@ use schema::{Field, Message, SCHEMA, Shape, Type};
 use serde_json::{Map, Value};
 use wire::{Read, Wire};
 
-/// What a body begins with.
+/// The prefix of every Kubernetes protobuf body.
 const MAGIC: &[u8] = b"k8s\0";
-/// Most bytes of a body: kube-apiserver's limit.
+/// Maximum size of a body, the same as in kube-apiserver.
 const BODY: usize = 3 * 1024 * 1024;
-/// Most values of a body. The shortest take two bytes but far more as JSON.
+/// Maximum number of values in a body. A value can take only two bytes on the wire but far more memory as JSON.
 const VALUES: usize = 500_000;
 
-/// The kinds that can be decoded, as pairs of `apiVersion` and `kind`. `DeleteOptions` are there in any group version.
+/// Returns the `(apiVersion, kind)` pairs that [`decode`] supports. `DeleteOptions` is accepted in any group version.
 pub fn kinds() -> impl Iterator<Item = (&'static str, &'static str)> {
     SCHEMA.kinds()
 }
 
-/// Decodes a body: an object with `apiVersion` and `kind`, in Kubernetes' JSON form.
+/// Decodes a protobuf body into a Kubernetes JSON object, including `apiVersion` and `kind`.
 ///
 /// # Errors
-/// It has no such form, is of a kind that isn't known here, or is out of bounds.
+/// Returns an error if the body is malformed, has an unknown kind or exceeds a limit.
 pub fn decode(body: &[u8]) -> Result<Value, String> {
     if body.len() > BODY {
         return Err(format!("more than {BODY} bytes"));
     }
-    let rest = body.strip_prefix(MAGIC).ok_or("it does not begin with the bytes of Kubernetes protobuf")?;
+    let rest = body.strip_prefix(MAGIC).ok_or("missing Kubernetes protobuf magic prefix")?;
     let Envelope { api_version, kind, raw } = Envelope::read(rest)?;
     if kind.is_empty() {
         return Err("Object 'Kind' is missing".to_owned());
@@ -51,7 +56,7 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
     Ok(Value::Object(object))
 }
 
-/// The fields of `runtime.Unknown`.
+/// The fields of apimachinery's `runtime.Unknown`, which wraps every encoded object.
 #[derive(Default)]
 struct Envelope<'a> {
     api_version: &'a str,
@@ -68,9 +73,9 @@ impl<'a> Envelope<'a> {
                 (1, Read::Bytes(bytes)) => envelope.read_type(bytes)?,
                 (2, Read::Bytes(bytes)) => envelope.raw = bytes,
                 (3, Read::Bytes(b"")) | (4, Read::Bytes(b"" | b"application/vnd.kubernetes.protobuf")) => {}
-                (3, Read::Bytes(_)) => return Err("its content has an encoding".to_owned()),
-                (4, Read::Bytes(_)) => return Err("its content is not protobuf".to_owned()),
-                (1..=4, _) => return Err(format!("field {number} of its envelope has the wrong wire type")),
+                (3, Read::Bytes(_)) => return Err("content encodings are not supported".to_owned()),
+                (4, Read::Bytes(_)) => return Err("the envelope's content type is not protobuf".to_owned()),
+                (1..=4, _) => return Err(format!("envelope field {number} has the wrong wire type")),
                 _ => {}
             }
         }
@@ -83,7 +88,7 @@ impl<'a> Envelope<'a> {
             match (number, read) {
                 (1, Read::Bytes(bytes)) => self.api_version = text(bytes)?,
                 (2, Read::Bytes(bytes)) => self.kind = text(bytes)?,
-                (1 | 2, _) => return Err("its type has the wrong wire type".to_owned()),
+                (1 | 2, _) => return Err("the envelope's apiVersion or kind has the wrong wire type".to_owned()),
                 _ => {}
             }
         }
@@ -95,22 +100,22 @@ fn text(bytes: &[u8]) -> Result<&str, String> {
     std::str::from_utf8(bytes).map_err(|_| "a string is not UTF-8".to_owned())
 }
 
-/// What the fields of a message become.
+/// The JSON object that a message decodes to.
 type Object = Map<String, Value>;
 
 struct Decoder {
-    /// How many more values it may make.
+    /// How many more values may be decoded before [`MAX_VALUES`] is exceeded.
     values: usize,
 }
 
 impl Decoder {
-    /// Reads a message's fields into an object. One that is there already is added to, as protobuf merges messages.
+    /// Decodes a message's fields into `target`. Repeated occurrences of a field are merged, as protobuf requires.
     fn message(&mut self, message: &Message, bytes: &[u8], into: &mut Object) -> Result<(), String> {
         let mut wire = Wire::new(bytes);
         while let Some((number, read)) = wire.next()? {
             let Some(field) = message.field(number) else { continue };
             self.field(field, read, into).map_err(|why| {
-                // Only the innermost place is named.
+                // Report only the innermost field.
                 if why.starts_with(PLACED) { why } else { format!("{PLACED}{}.{}: {why}", message.name, field.name) }
             })?;
         }
@@ -143,7 +148,7 @@ impl Decoder {
                 let held = into.entry(field.name).or_insert_with(|| Value::Array(Vec::new()));
                 let Value::Array(held) = held else { return Err(WRONG.to_owned()) };
                 match (of, read) {
-                    // Numbers may come packed into one field.
+                    // Repeated numeric fields may use the packed encoding.
                     (Type::Int32 | Type::Int64 | Type::Bool, Read::Bytes(bytes)) => {
                         let mut wire = Wire::new(bytes);
                         while !wire.is_empty() {
@@ -166,7 +171,7 @@ impl Decoder {
         }
     }
 
-    /// An entry of a map: a message of a key and a value.
+    /// Decodes a map entry, which is a message with the key in field 1 and the value in field 2.
     fn entry(&mut self, of: Type, bytes: &[u8]) -> Result<(String, Value), String> {
         let (mut key, mut value) = ("", Read::Bytes(&[]));
         let mut wire = Wire::new(bytes);
@@ -181,13 +186,13 @@ impl Decoder {
         Ok((key.to_owned(), self.value(of, value)?))
     }
 
-    /// A value; null is one that JSON has not.
+    /// Decodes a single value. Returns null for a value that JSON omits, such as an empty timestamp.
     fn value(&mut self, of: Type, read: Read<'_>) -> Result<Value, String> {
         self.count()?;
         match (of, read) {
             (Type::String, Read::Bytes(bytes)) => Ok(text(bytes)?.into()),
             (Type::Bytes, Read::Bytes(bytes)) => Ok(BASE64.encode(bytes).into()),
-            // Too large a number loses its upper bits, as protobuf has it.
+            // Protobuf truncates a number that is too large for its type.
             (Type::Int32, Read::Number(number)) => Ok((number as i32).into()),
             (Type::Int64, Read::Number(number)) => Ok((number as i64).into()),
             (Type::Bool, Read::Number(number)) => Ok((number != 0).into()),
@@ -204,6 +209,7 @@ impl Decoder {
         }
     }
 
+    /// Counts one decoded value against [`MAX_VALUES`].
     fn count(&mut self) -> Result<(), String> {
         self.values = self.values.checked_sub(1).ok_or_else(|| format!("more than {VALUES} values"))?;
         Ok(())
@@ -211,10 +217,10 @@ impl Decoder {
 }
 
 const WRONG: &str = "wrong wire type";
-/// Begins an error that says where it is.
+/// Prefix of an error message that already names its field.
 const PLACED: &str = "in ";
 
-/// What Go's `omitempty` omits.
+/// Returns `true` for the values that Go's `omitempty` omits.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,

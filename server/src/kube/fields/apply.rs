@@ -1,8 +1,11 @@
-//! The two writes that field management knows: an applied configuration, and any other change of an object.
+//! Field management for the two kinds of write: [`apply`] for server-side apply and [`update`] for all others.
 //!
-//! Laws: a configuration that is applied twice changes nothing the second time; a conflict is there exactly if a field of
-//! another manager would change; a field that its manager no longer applies goes unless somebody else owns it.
-//! The order of things is that of apimachinery `managedfields/internal` and structured-merge-diff `merge/update.go`.
+//! Invariants:
+//! - Applying the same configuration a second time changes nothing.
+//! - An apply conflicts if and only if it would change a field that another manager owns.
+//! - A field that its manager no longer applies is removed, unless another manager owns it.
+//!
+//! The steps follow the order of apimachinery `managedfields/internal` and structured-merge-diff `merge/update.go`.
 
 use std::fmt;
 
@@ -16,15 +19,16 @@ use super::set::{Set, Step};
 use super::shape::{drop_null_keys, faults, owned, with_named};
 use super::{MAX_DEPTH, is_shallow};
 
-/// Where `kubectl apply` keeps the configuration that it applied last.
+/// The annotation in which client-side `kubectl apply` stores the last applied configuration.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// The bound of all annotations of an object together (apimachinery `TotalAnnotationSizeLimitB`).
+/// Maximum total size of an object's annotations (apimachinery `TotalAnnotationSizeLimitB`).
 const ANNOTATIONS_MAX: usize = 256 * 1024;
-/// The manager that `kubectl apply --server-side` is by default.
+/// The default manager name of `kubectl apply --server-side`.
 const KUBECTL: &str = "kubectl";
-/// Who owns what was there before the first apply to an object that nobody managed.
+/// The manager that is assigned the existing fields when an object without managers is first applied to.
 const BEFORE: &str = "before-first-apply";
-/// Fields of metadata that nobody owns, besides `apiVersion`, `kind` and `metadata` itself (apimachinery `stripmeta.go`).
+/// Metadata fields that are never owned, in addition to `apiVersion`, `kind` and `metadata` itself (apimachinery
+/// `stripmeta.go`).
 const UNOWNED: [&str; 9] = [
     "name",
     "namespace",
@@ -37,17 +41,19 @@ const UNOWNED: [&str; 9] = [
     "resourceVersion",
 ];
 
-/// Who writes, how and when.
+/// The field manager, time and options of a write request.
 #[derive(Clone, Copy, Debug)]
 pub struct By<'a> {
-    /// The manager's name; empty is "unknown".
+    /// The field manager's name. An empty name is recorded as `unknown`.
     pub manager: &'a str,
-    /// The subresource that the request is to, or empty. Nobody owns `status` by the object itself, nor `spec` by its status:
-    /// such a request does not change them (the reset fields of Kubernetes' strategies).
+    /// The subresource being written, or empty for the main resource.
+    ///
+    /// A write to the main resource cannot change or own `status`, and a write to the status subresource cannot change
+    /// or own `spec`. Kubernetes calls these the reset fields.
     pub subresource: &'a str,
-    /// The time now (RFC 3339).
+    /// The current time, in RFC 3339 format.
     pub now: &'a str,
-    /// Take fields over from others.
+    /// Whether to take ownership of conflicting fields instead of failing.
     pub force: bool,
 }
 
@@ -56,7 +62,7 @@ impl By<'_> {
         if self.manager.is_empty() { "unknown" } else { self.manager }
     }
 
-    /// The fields of the whole object that the request cannot change.
+    /// Returns the top-level fields that this request cannot change.
     fn reset(&self) -> &'static [&'static str] {
         match self.subresource {
             "" => &["status"],
@@ -77,14 +83,15 @@ impl By<'_> {
     }
 }
 
-/// Why a configuration was not applied.
+/// An error returned by [`apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// Others own what it would change: 409, reason Conflict.
+    /// The configuration would change fields that other managers own. Maps to 409 Conflict.
     Conflicts(Conflicts),
-    /// The request is wrong in itself: 400, reason BadRequest.
+    /// The request is malformed. Maps to 400 BadRequest.
     BadRequest(String),
-    /// It is not of the schema, or its lists have an item twice. Kubernetes answers 500 without a reason.
+    /// The configuration does not match the schema or has duplicate list items. Maps to 400 BadRequest, whereas
+    /// Kubernetes responds with a 500 that has no reason.
     Untyped(String),
 }
 
@@ -99,15 +106,17 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// Merges an applied configuration into the live object (`None`: there is none yet); the result has its new
-/// `metadata.managedFields`, and is equal to the live object if there is nothing to write.
+/// Merges an applied configuration into the live object, or creates the object if `live` is `None`.
 ///
-/// A live object whose managers cannot be read is taken for one that nobody manages. The manager "kubectl" also takes over
-/// what `kubectl apply` without `--server-side` last applied (apimachinery `lastappliedmanager.go`), and keeps that annotation.
+/// The result has an updated `metadata.managedFields`. It equals the live object if there is nothing to write.
+///
+/// A live object with invalid `managedFields` is treated as having no managers. The manager `kubectl` also takes over
+/// the fields last set by client-side `kubectl apply` (apimachinery `lastappliedmanager.go`) and keeps the last-applied
+/// annotation up to date.
 ///
 /// # Errors
-/// Conflicts with other managers unless forced; a configuration that is no object of the schema, has managedFields, or is
-/// nested deeper than [`MAX_DEPTH`].
+/// Returns an error if the configuration conflicts with another manager and `force` is not set, does not match the
+/// schema, contains `managedFields`, or is nested deeper than [`MAX_DEPTH`].
 pub fn apply(live: Option<&Value>, config: &Value, place: Place<'_>, by: &By<'_>) -> Result<Value, Refused> {
     let version = config.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
     let config = checked(live, config, place)?;
@@ -145,20 +154,21 @@ pub fn apply(live: Option<&Value>, config: &Value, place: Place<'_>, by: &By<'_>
     Ok(act.finished(live, object, managers))
 }
 
-/// The configuration as far as it may be applied: of the schema, without managers, and without nulls for what the server sets
-/// or what tells items apart.
+/// Validates a configuration against the schema and returns its top-level fields.
+///
+/// Removes an empty `managedFields`, and nulls in server-set metadata and in list keys.
 fn checked(live: Option<&Value>, config: &Value, place: Place<'_>) -> Result<Map<String, Value>, Refused> {
     if !is_shallow(config) || live.is_some_and(|live| !is_shallow(live)) {
         return Err(Refused::BadRequest(format!("exceeded max depth {MAX_DEPTH}")));
     }
     let Value::Object(fields) = config else {
-        return Err(Refused::BadRequest("an applied configuration is an object".to_owned()));
+        return Err(Refused::BadRequest("the applied configuration must be an object".to_owned()));
     };
     if fields.get("apiVersion").and_then(Value::as_str).unwrap_or_default().is_empty() {
-        return Err(Refused::BadRequest("an applied configuration has an apiVersion".to_owned()));
+        return Err(Refused::BadRequest("the applied configuration must set apiVersion".to_owned()));
     }
     let mut fields = fields.clone();
-    // The server sets it in any case.
+    // The server always sets metadata, so a null is treated as absent.
     fields.retain(|name, field| !(name == "metadata" && field.is_null()));
     if let Some(Value::Object(metadata)) = fields.get_mut("metadata") {
         if metadata.get("managedFields").and_then(Value::as_array).is_some_and(|entries| !entries.is_empty()) {
@@ -181,7 +191,7 @@ fn checked(live: Option<&Value>, config: &Value, place: Place<'_>) -> Result<Map
     Err(Refused::Untyped(format!("failed to create typed patch object ({}): {faults}", name_of(&config))))
 }
 
-/// "namespace/name; group/version, Kind=kind", as apimachinery's errors name an object.
+/// Formats an object as `namespace/name; group/version, Kind=kind`, as apimachinery's errors do.
 fn name_of(object: &Value) -> String {
     let text = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let metadata = |name: &str| text(object.get("metadata").and_then(|metadata| metadata.get(name)));
@@ -190,7 +200,7 @@ fn name_of(object: &Value) -> String {
     format!("{}/{}; {version}, Kind={}", metadata("namespace"), metadata("name"), text(object.get("kind")))
 }
 
-/// An object without its managers.
+/// Returns a copy of `object` without `metadata.managedFields`.
 fn unmanaged(object: &Value) -> Value {
     let Value::Object(fields) = object else { return Value::Object(Map::new()) };
     let mut fields = fields.clone();
@@ -200,13 +210,13 @@ fn unmanaged(object: &Value) -> Value {
     Value::Object(fields)
 }
 
-/// An object that nobody wrote: the structs that the server's types always have.
+/// Returns the baseline for a newly created object: the empty structs that Kubernetes' Go types always have.
 fn nothing() -> Value {
     let empty = || Value::Object(Map::new());
     Value::Object(["metadata", "spec", "status"].map(|name| (name.to_owned(), empty())).into_iter().collect())
 }
 
-/// The fields that nobody owns.
+/// Returns the set of fields that are never owned.
 fn unowned() -> Set {
     let mut set = Set::default();
     for name in ["apiVersion", "kind", "metadata"] {
@@ -218,10 +228,11 @@ fn unowned() -> Set {
     set
 }
 
-/// An apply: the live object without managers, what is applied to it, and who does.
+/// The inputs of one apply request.
 struct Act<'a> {
+    /// The live object without `managedFields`.
     body: &'a Value,
-    /// The same as the server's own types have it.
+    /// The same object with null fields and empty lists omitted, as the server stores it.
     was: &'a Value,
     config: &'a Value,
     place: Place<'a>,
@@ -234,7 +245,7 @@ impl Act<'_> {
         (self.by.manager(), Operation::Apply, "", self.by.subresource)
     }
 
-    /// The merged object and who owns what of it then.
+    /// Returns the merged object and its updated managers.
     fn merged(&self, mut managers: Managers, force: bool) -> Result<(Value, Managers), Conflicts> {
         let last = managers.take(self.id());
         let own = owned(self.config, self.place);
@@ -258,7 +269,7 @@ impl Act<'_> {
         let mut entry = self.by.entry(Operation::Apply, self.version, own.difference(&unowned()));
         omit_empty(&mut object, Some(self.place));
         if is_same(self.was, &object) {
-            // Nothing was written: the time is that of the last write, if the manager owns what it did.
+            // The object is unchanged, so keep the previous timestamp unless the manager's fields changed too.
             let same = last.filter(|last| last.fields == entry.fields && last.api_version == entry.api_version);
             entry.time = same.map_or(entry.time, |last| last.time);
         }
@@ -268,8 +279,10 @@ impl Act<'_> {
         Ok((object, managers))
     }
 
-    /// The merged object without what its manager applied last and nobody owns now; `others` has what it applies now.
-    /// What lay below a removed item or struct goes with it, unless somebody owns that.
+    /// Removes the fields that the manager applied previously and that no manager owns now.
+    ///
+    /// `still_owned` holds the fields of all other managers and of the new configuration. The children of a removed
+    /// item or struct are removed with it, unless they are still owned.
     fn pruned(&self, object: &Value, others: &Set, last: &Set) -> Value {
         let named = |set: &Set| with_named(set, Some(self.place));
         let all = |object: &Value| named(&owned(object, self.place));
@@ -284,7 +297,7 @@ impl Act<'_> {
         }
     }
 
-    /// The object with its managers; the live one as it is if nothing changed.
+    /// Attaches the managers to the merged object. Returns the live object unmodified if nothing changed.
     fn finished(&self, live: Option<&Value>, object: Value, managers: Managers) -> Value {
         let object = if live.is_some() && is_same(self.was, &object) { self.body.clone() } else { object };
         let object = managed(object, managers);
@@ -292,7 +305,8 @@ impl Act<'_> {
     }
 }
 
-/// The object with this list of managers, last in its metadata. One whose metadata is no object is left alone.
+/// Appends `managedFields` to the object's metadata. Does nothing if there are no managers or the metadata is not an
+/// object.
 fn managed(mut object: Value, managers: Managers) -> Value {
     if let Value::Object(fields) = &mut object
         && !managers.is_empty()
@@ -303,15 +317,19 @@ fn managed(mut object: Value, managers: Managers) -> Value {
     object
 }
 
-/// The configuration that client-side apply left in the annotations of this metadata.
+/// Parses the last-applied annotation that client-side `kubectl apply` left in `metadata`.
+///
+/// Returns `None` if it is missing, is not valid JSON or is nested deeper than [`MAX_DEPTH`].
 #[must_use]
 pub fn last_applied(metadata: &Value) -> Option<Value> {
     let text = metadata.get("annotations")?.get(LAST_APPLIED)?.as_str()?;
     serde_json::from_str(text).ok().filter(is_shallow)
 }
 
-/// What `kubectl apply` owns: the fields of the configuration that it applied last, where the live object still has their
-/// values. `None`: there is no such configuration, or none of this version and schema.
+/// Returns the fields that client-side `kubectl apply` owns: those in the last-applied annotation whose values are
+/// unchanged in the live object.
+///
+/// Returns `None` if the annotation is missing or does not match `version` and the schema.
 fn last_applied_fields(body: &Value, version: &str, place: Place<'_>) -> Option<Set> {
     let config = last_applied(body.get("metadata")?)?;
     let same_version = config.get("apiVersion").and_then(Value::as_str) == Some(version);
@@ -322,8 +340,10 @@ fn last_applied_fields(body: &Value, version: &str, place: Place<'_>) -> Option<
     Some(owned(&config, place).difference(&changes.written()).difference(&changes.removed))
 }
 
-/// Keeps the annotation of `kubectl apply`, if the object has it, so that one can go back to it (apimachinery
-/// `lastappliedupdater.go`). It is dropped if annotations would grow too large.
+/// Updates the last-applied annotation, if the object has one, so that users can switch back to client-side apply
+/// (apimachinery `lastappliedupdater.go`).
+///
+/// Removes the annotation if the annotations would exceed their size limit.
 fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
     let annotations = object.get_mut("metadata").and_then(|metadata| metadata.get_mut("annotations"));
     let Some(Value::Object(annotations)) = annotations else { return };
@@ -336,7 +356,7 @@ fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
     }
     config.sort_all_objects();
     let mut text = config.to_string();
-    // Go's JSON escapes what HTML could take for its own; such characters are only in strings.
+    // Match Go's JSON encoder, which escapes these characters for HTML. They can occur only inside strings.
     for (char, escape) in [('<', "003c"), ('>', "003e"), ('&', "0026"), ('\u{2028}', "2028"), ('\u{2029}', "2029")] {
         text = text.replace(char, &format!("\\u{escape}"));
     }
@@ -347,11 +367,12 @@ fn renew_last_applied(object: &mut Value, config: &Map<String, Value>) {
     }
 }
 
-/// The object that another request than an apply wrote (`live` `None`: created it), with its new `metadata.managedFields`:
-/// what changed is the writer's, what is gone is nobody's.
+/// Returns `new` with `metadata.managedFields` updated for a write other than an apply. `live` is `None` for a create.
 ///
-/// `[]` or `[{}]` as managedFields resets them; a list that cannot be read, or none, leaves those of the live object. A live
-/// object that nobody manages stays so. One that is nested deeper than [`MAX_DEPTH`] keeps its managers as they are.
+/// The writer takes ownership of the fields that it changed, and removed fields lose their owners.
+///
+/// Setting `managedFields` to `[]` or `[{}]` clears it. If it is missing or invalid, the live object's is used. A live
+/// object without managers stays without them. An object nested deeper than [`MAX_DEPTH`] keeps its managers unchanged.
 #[must_use]
 pub fn update(live: Option<&Value>, new: &Value, place: Place<'_>, by: &By<'_>) -> Value {
     if !new.is_object() {
@@ -377,7 +398,7 @@ pub fn update(live: Option<&Value>, new: &Value, place: Place<'_>, by: &By<'_>) 
     managers.lose(&written.union(&changes.removed));
     let own = written.difference(&unowned());
     let version = new.get("apiVersion").and_then(Value::as_str).unwrap_or_default();
-    // An entry without a version could not be read again.
+    // An entry without an `apiVersion` would fail to parse later.
     if !own.is_empty() && !version.is_empty() {
         let mut entry = by.entry(Operation::Update, version, own);
         if let Some(last) = managers.take(entry.id()) {
@@ -389,7 +410,7 @@ pub fn update(live: Option<&Value>, new: &Value, place: Place<'_>, by: &By<'_>) 
     managed(object, managers)
 }
 
-/// True if a client wants the managers gone.
+/// Returns `true` if the client set `managedFields` to `[]` or `[{}]` in order to clear it.
 fn is_reset(object: &Value) -> bool {
     let entries = object.get("metadata").and_then(|metadata| metadata.get("managedFields")).and_then(Value::as_array);
     match entries.map(Vec::as_slice) {

@@ -1,6 +1,6 @@
-//! What keeps an applied configuration from being merged: fields that others own with other values.
+//! Apply conflicts: fields that a configuration would change but that other managers own.
 //!
-//! The texts are those of apimachinery `managedfields/internal/conflict.go`, which clients and people read.
+//! The messages match apimachinery `managedfields/internal/conflict.go`, because clients depend on them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,17 +13,17 @@ use super::set::{Path, Set};
 /// A field that another manager owns and the configuration would change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// Who owns it.
+    /// The name of the manager that owns the field.
     pub manager: String,
-    /// How.
+    /// The operation through which the owner acquired the field.
     pub operation: Operation,
-    /// The version that the owner wrote.
+    /// The API version that the owner used.
     pub api_version: String,
-    /// When the owner last wrote. Kubernetes does not put it in the message.
+    /// The time of the owner's last write. Kubernetes does not include it in the message.
     pub time: Option<String>,
-    /// The subresource that the owner wrote by, or empty.
+    /// The subresource that the owner wrote to, or empty for the main resource.
     pub subresource: String,
-    /// The field.
+    /// The path of the conflicting field.
     pub path: Path,
 }
 
@@ -40,12 +40,12 @@ impl Conflict {
     }
 }
 
-/// All conflicts of an applied configuration; never none. Displayed as the message of the error 409.
+/// The conflicts of one apply request; never empty. Displays as the message of the 409 response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conflicts(pub Vec<Conflict>);
 
 impl Conflicts {
-    /// The causes of the error: `details.causes` of a `Status`.
+    /// Returns the conflicts in the form of a `Status` object's `details.causes`.
     #[must_use]
     pub fn causes(&self) -> Value {
         let cause = |one: &Conflict| {
@@ -55,7 +55,7 @@ impl Conflicts {
         Value::Array(self.0.iter().map(cause).collect())
     }
 
-    /// One for each of these fields of a manager.
+    /// Returns one conflict with the manager of `entry` for each path in `fields`.
     pub(super) fn with(entry: &Entry, fields: &Set) -> Vec<Conflict> {
         let one = |path| Conflict {
             manager: entry.manager.clone(),

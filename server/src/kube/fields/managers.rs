@@ -1,8 +1,12 @@
-//! The list `metadata.managedFields`: who owns which fields of an object.
+//! The `metadata.managedFields` list, which records the fields that each manager owns.
 //!
-//! Two entries are of one manager if they have the same name, operation and subresource, and for updates the same version
-//! (apimachinery `managedfields/internal/managedfields.go`). Laws: what is written is read back equal; written entries are in
-//! Kubernetes' order; a list that cannot be read is refused as a whole.
+//! A manager is identified by its name, operation and subresource, and for updates also by its API version
+//! (apimachinery `managedfields/internal/managedfields.go`).
+//!
+//! Invariants:
+//! - The list round-trips through JSON.
+//! - Entries are serialized in Kubernetes' order.
+//! - A list with an invalid entry is rejected as a whole.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +16,27 @@ use serde_json::{Map, Value, json};
 
 use super::set::Set;
 
-/// How long a manager's name may be, in bytes (apimachinery `FieldManagerMaxLength`).
+/// Maximum length of a manager name in bytes (apimachinery `FieldManagerMaxLength`).
 pub const MANAGER_MAX: usize = 128;
 
-/// How many entries of updates an object keeps (apimachinery `DefaultMaxUpdateManagers`); older ones are made one.
+/// Maximum number of update entries per object (apimachinery `DefaultMaxUpdateManagers`). Older entries are merged into
+/// one.
 pub const UPDATES_MAX: usize = 10;
 
-/// The manager of updates that were made one.
+/// The manager name of the entry into which old updates are merged.
 const ANCIENT: &str = "ancient-changes";
 
-/// How a manager came to own its fields; in the order of the list.
+/// The operation through which a manager acquired its fields. The variant order is the sort order of `managedFields`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Operation {
-    /// By server-side apply.
+    /// Server-side apply.
     Apply,
-    /// By any other write.
+    /// Any other write.
     Update,
 }
 
 impl Operation {
-    /// The word for it.
+    /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -41,25 +46,25 @@ impl Operation {
     }
 }
 
-/// What one manager owns.
+/// One entry of `managedFields`: a manager and the fields that it owns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its name.
+    /// The manager's name.
     pub manager: String,
-    /// How it owns them.
+    /// The operation through which the manager acquired the fields.
     pub operation: Operation,
-    /// The version that the fields are of, as "apps/v1".
+    /// The API version that the field paths refer to, such as `apps/v1`.
     pub api_version: String,
-    /// When it last changed them (RFC 3339, seconds).
+    /// The time of the manager's last change, in RFC 3339 format with whole seconds.
     pub time: Option<String>,
-    /// The fields.
+    /// The owned fields.
     pub fields: Set,
-    /// The subresource that they were written by; empty for the object itself.
+    /// The subresource that was written, or empty for the main resource.
     pub subresource: String,
 }
 
 impl Entry {
-    /// What tells its manager apart.
+    /// Returns the manager's identity: name, operation, API version (for updates only) and subresource.
     pub(super) fn id(&self) -> (&str, Operation, &str, &str) {
         let version = if self.operation == Operation::Update { self.api_version.as_str() } else { "" };
         (&self.manager, self.operation, version, &self.subresource)
@@ -70,16 +75,16 @@ impl Entry {
         time.map_or(0, Timestamp::as_second)
     }
 
-    /// Reads an entry.
+    /// Parses an entry from JSON.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a message that describes the invalid field.
     pub fn from_json(entry: &Value) -> Result<Self, String> {
-        let Value::Object(entry) = entry else { return Err("a managed fields entry is an object".to_owned()) };
+        let Value::Object(entry) = entry else { return Err("a managed fields entry must be an object".to_owned()) };
         let text = |name: &str| match entry.get(name) {
             None | Some(Value::Null) => Ok(String::new()),
             Some(Value::String(text)) => Ok(text.clone()),
-            Some(_) => Err(format!("{name} of a managed fields entry is a string")),
+            Some(_) => Err(format!("{name} in a managed fields entry must be a string")),
         };
         let operation = match text("operation")?.as_str() {
             "Apply" => Operation::Apply,
@@ -94,12 +99,12 @@ impl Entry {
             return Err(format!("invalid fieldsType {fields_type:?} in managed fields entry"));
         }
         if manager.len() > MANAGER_MAX {
-            return Err(format!("manager of a managed fields entry has more than {MANAGER_MAX} bytes"));
+            return Err(format!("manager in a managed fields entry must be at most {MANAGER_MAX} bytes"));
         }
         let time = match text("time")?.as_str() {
             "" => None,
             time => {
-                let time: Timestamp = time.parse().map_err(|_| format!("{time:?} is no time of RFC 3339"))?;
+                let time: Timestamp = time.parse().map_err(|_| format!("{time:?} is not a valid RFC 3339 timestamp"))?;
                 Some(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
             }
         };
@@ -108,7 +113,7 @@ impl Entry {
         Ok(Self { manager, operation, api_version, time, fields, subresource: text("subresource")? })
     }
 
-    /// Writes the entry, its fields in the order of Kubernetes' type.
+    /// Serializes the entry, with its keys in the same order as Kubernetes.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let mut entry = Map::new();
@@ -130,20 +135,21 @@ impl Entry {
     }
 }
 
-/// All managers of an object.
+/// The entries of an object's `metadata.managedFields`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Managers(pub Vec<Entry>);
 
 impl Managers {
-    /// Reads `metadata.managedFields` of an object; without it there are none. Of two entries of one manager the later holds.
+    /// Parses an object's `metadata.managedFields`. A missing list is empty, and the later of two entries for the same
+    /// manager wins.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns an error if the value is not a list or any entry is invalid.
     pub fn of(object: &Value) -> Result<Self, String> {
         let entries = match object.get("metadata").and_then(|metadata| metadata.get("managedFields")) {
             None | Some(Value::Null) => return Ok(Self::default()),
             Some(Value::Array(entries)) => entries,
-            Some(_) => return Err("metadata.managedFields is a list".to_owned()),
+            Some(_) => return Err("metadata.managedFields must be a list".to_owned()),
         };
         let entries = entries.iter().map(Entry::from_json).collect::<Result<Vec<_>, _>>()?;
         let keyed = |entry: Entry| {
@@ -156,13 +162,13 @@ impl Managers {
         Ok(managers)
     }
 
-    /// True if nobody owns anything.
+    /// Returns `true` if there are no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Kubernetes' order: applies before updates, the older first, then by name.
+    /// Sorts as Kubernetes does: applies before updates, then oldest first, then by name.
     fn sort(&mut self) {
         self.0.sort_by_cached_key(|entry| {
             let names = (entry.manager.clone(), entry.api_version.clone(), entry.subresource.clone());
@@ -170,20 +176,20 @@ impl Managers {
         });
     }
 
-    /// Writes the list, in Kubernetes' order.
+    /// Serializes the list in Kubernetes' order.
     #[must_use]
     pub fn to_json(mut self) -> Value {
         self.sort();
         Value::Array(self.0.iter().map(Entry::to_json).collect())
     }
 
-    /// Takes out the entry of a manager.
+    /// Removes and returns the entry of the given manager.
     pub(super) fn take(&mut self, id: (&str, Operation, &str, &str)) -> Option<Entry> {
         let at = self.0.iter().position(|entry| entry.id() == id)?;
         Some(self.0.remove(at))
     }
 
-    /// Takes fields from everybody; who has none left is gone.
+    /// Removes `fields` from every entry, and drops entries that become empty.
     pub(super) fn lose(&mut self, fields: &Set) {
         for entry in &mut self.0 {
             entry.fields = entry.fields.difference(fields);
@@ -191,8 +197,8 @@ impl Managers {
         self.0.retain(|entry| !entry.fields.is_empty());
     }
 
-    /// Makes the oldest updates of a version one entry until at most [`UPDATES_MAX`] are left (apimachinery
-    /// `capmanagers.go`); more versions than that keep an entry each.
+    /// Merges the oldest update entries of each API version until at most [`MAX_UPDATE_ENTRIES`] remain (apimachinery
+    /// `capmanagers.go`). Every version keeps at least one entry, even if that exceeds the limit.
     pub(super) fn cap_updates(&mut self) {
         let (mut updates, applies): (Vec<Entry>, Vec<Entry>) =
             std::mem::take(&mut self.0).into_iter().partition(|entry| entry.operation == Operation::Update);
@@ -217,10 +223,11 @@ impl Managers {
     }
 }
 
-/// What is wrong with a manager's name that a client gives; the empty name is none (apimachinery `ValidateFieldManager`).
+/// Validates a client-supplied manager name (apimachinery `ValidateFieldManager`). An empty name means unset and is
+/// valid.
 ///
 /// # Errors
-/// The problem of the field `fieldManager`.
+/// Returns an error for `fieldManager` if the name is too long or contains an unprintable character.
 pub fn check_manager(name: &str) -> Result<(), Invalid> {
     if name.len() > MANAGER_MAX {
         return Err(Invalid::too_long("fieldManager", MANAGER_MAX));
@@ -238,8 +245,8 @@ fn is_printable(char: char) -> bool {
     char == ' ' || !(char.is_control() || char.is_whitespace())
 }
 
-/// Who writes: the name that the client gives, else what its `User-Agent` has before the first slash (apiserver
-/// `managerOrUserAgent`).
+/// Returns the manager name for a request: `field_manager` if set, otherwise the `User-Agent` up to its first slash
+/// (apiserver `managerOrUserAgent`).
 #[must_use]
 pub fn manager_of(field_manager: &str, user_agent: &str) -> String {
     if !field_manager.is_empty() {

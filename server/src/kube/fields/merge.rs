@@ -1,7 +1,9 @@
-//! Two objects by one schema: what differs, what they make together, and an object without some of its fields.
+//! Schema-aware operations on objects: comparing, merging and removing fields.
 //!
-//! Laws: comparing a value with itself finds nothing; merging loses no field of the live object; items of a merged list
-//! keep the order of the live list, and of the configuration where that has its own.
+//! Invariants:
+//! - Comparing a value with itself yields no changes.
+//! - Merging removes no field of the live object.
+//! - A merged list keeps the live order, except that items in the configuration follow the configuration's order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +13,7 @@ use super::super::place::Place;
 use super::set::{Number, Set, Step};
 use super::shape::{Shape, is_always_there, is_void, shape, steps};
 
-/// True if two values mean the same: 80 and 80.0 do, and the order of fields does not matter.
+/// Returns `true` if two values are semantically equal: 80 equals 80.0, and field order is ignored.
 pub(super) fn is_same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => Number::from_json(a) == Number::from_json(b),
@@ -23,14 +25,14 @@ pub(super) fn is_same(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// What differs between two objects (structured-merge-diff's `Comparison`). No field is in two of the sets.
+/// The differences between two objects (structured-merge-diff's `Comparison`). The three sets are disjoint.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Changes {
-    /// Only in the first.
+    /// Fields present only in the old object.
     pub(super) removed: Set,
-    /// In both, with other values.
+    /// Fields present in both objects, with different values.
     pub(super) modified: Set,
-    /// Only in the second.
+    /// Fields present only in the new object.
     pub(super) added: Set,
 }
 
@@ -52,6 +54,7 @@ impl Changes {
         set.members.insert(step.clone());
     }
 
+    /// Records the change of the field at `element` and the changes to its children.
     fn graft(&mut self, step: &Step, (mark, child): (Option<Mark>, Self)) {
         self.mark(step, mark);
         self.removed.graft(step.clone(), child.removed);
@@ -59,12 +62,12 @@ impl Changes {
         self.added.graft(step.clone(), child.added);
     }
 
-    /// What the second has anew or otherwise.
+    /// Returns the fields that were added or modified.
     pub(super) fn written(&self) -> Set {
         self.modified.union(&self.added)
     }
 
-    /// Without these fields of the whole object.
+    /// Drops the changes in and below the given top-level fields.
     pub(super) fn without_top(self, names: &[&str]) -> Self {
         Self {
             removed: self.removed.without_top(names),
@@ -74,15 +77,15 @@ impl Changes {
     }
 }
 
-/// What differs between two objects.
+/// Returns the differences between two objects.
 pub(super) fn compare(old: &Value, new: &Value, place: Place<'_>) -> Changes {
     differ(Some(old), Some(new), Some(place)).1
 }
 
-/// What differs below two values, and what became of the value itself.
+/// Compares two values. Returns the change of the value itself and the changes to its children.
 fn differ(old: Option<&Value>, new: Option<&Value>, place: Option<Place<'_>>) -> (Option<Mark>, Changes) {
     let shape = shape(place);
-    // The server's own types do not have what is null, nor a list of items that has none.
+    // Treat null objects and empty associative lists as absent, as the server's types do.
     let kept = |value: &&Value| match shape {
         Shape::Object => !value.is_null(),
         Shape::Items(..) => !is_void(Some(value)),
@@ -98,7 +101,7 @@ fn differ(old: Option<&Value>, new: Option<&Value>, place: Option<Place<'_>>) ->
     let whole = || {
         let changed = match (old, new) {
             (Some(old), Some(new)) => !is_same(old, new),
-            // An object that is always there was or is empty.
+            // A struct that is always present counts as empty when it is missing.
             (Some(one), None) | (None, Some(one)) => is_there && !is_void(Some(one)),
             (None, None) => false,
         };
@@ -123,7 +126,7 @@ fn differ(old: Option<&Value>, new: Option<&Value>, place: Option<Place<'_>>) ->
     }
 }
 
-/// The fields of an object; nothing and null have none. `None`: it is something else.
+/// Returns the fields of an object, `Some(None)` for a missing or null value, and `None` for any other type.
 fn fields_of(value: Option<&Value>) -> Option<Option<&Map<String, Value>>> {
     match value {
         None | Some(Value::Null) => Some(None),
@@ -132,7 +135,7 @@ fn fields_of(value: Option<&Value>) -> Option<Option<&Map<String, Value>>> {
     }
 }
 
-/// The items of a list; nothing and null have none. `None`: it is something else.
+/// Returns the items of a list, an empty slice for a missing or null value, and `None` for any other type.
 fn items_of(value: Option<&Value>) -> Option<&[Value]> {
     match value {
         None | Some(Value::Null) => Some(&[]),
@@ -169,7 +172,7 @@ fn differ_items(olds: (Vec<Step>, &[Value]), news: (Vec<Step>, &[Value]), item: 
             changes.graft(step, differ(olds.first().copied(), news.first().copied(), Some(item)));
             continue;
         }
-        // Items that are there twice are compared as wholes.
+        // Items with duplicate keys are compared atomically.
         if olds.len() == news.len() && olds.iter().zip(news).all(|(old, new)| is_same(old, new)) {
             continue;
         }
@@ -182,7 +185,7 @@ fn differ_items(olds: (Vec<Step>, &[Value]), news: (Vec<Step>, &[Value]), item: 
             _ => Mark::Modified,
         };
         changes.mark(step, Some(mark));
-        // One that is left of several is owned below too.
+        // If a single item replaces the duplicates, its children count as added.
         if let [new] = news.as_slice() {
             changes.added.graft(step.clone(), differ(None, Some(new), Some(item)).1.added);
         }
@@ -190,8 +193,9 @@ fn differ_items(olds: (Vec<Step>, &[Value]), news: (Vec<Step>, &[Value]), item: 
     changes
 }
 
-/// A configuration merged into a live value: it wins where both say something, and removes nothing. A null in it for a
-/// whole stays as null, to be dropped once changes were told.
+/// Merges a configuration into a live value. The configuration wins where both set a field, and nothing is removed.
+///
+/// A null for an atomic value is kept, so that the change can be detected before [`omit_empty`] drops it.
 pub(super) fn merge(live: &Value, config: &Value, place: Option<Place<'_>>) -> Value {
     if is_void(Some(config)) && !is_void(Some(live)) && !matches!(shape(place), Shape::Whole) {
         return live.clone();
@@ -216,8 +220,10 @@ pub(super) fn merge(live: &Value, config: &Value, place: Option<Place<'_>>) -> V
     }
 }
 
-/// Items that only the live list has stay before the shared item that they stood before; shared ones are in the order of
-/// the configuration (structured-merge-diff `typed/merge.go`).
+/// Merges the items of an associative list (structured-merge-diff `typed/merge.go`).
+///
+/// Items in both lists follow the configuration's order. An item found only in the live list stays ahead of the shared
+/// item that it preceded.
 fn merge_items(live: (&[Step], &[Value]), config: (&[Step], &[Value]), item: Place<'_>) -> Vec<Value> {
     let wanted: BTreeSet<&Step> = config.0.iter().collect();
     let mut places: BTreeMap<&Step, Vec<(usize, &Value)>> = BTreeMap::new();
@@ -225,7 +231,7 @@ fn merge_items(live: (&[Step], &[Value]), config: (&[Step], &[Value]), item: Pla
         places.entry(step).or_default().push((at, value));
     }
     let first = |step: &Step| places.get(step).and_then(|all| all.first()).map(|(at, _)| *at);
-    // Where the next shared item stands in the live list, seen from each item of the configuration.
+    // For each configuration item, the live index of the next shared item.
     let mut ahead = Vec::with_capacity(config.0.len());
     for step in config.0.iter().rev() {
         ahead.push(first(step).or_else(|| ahead.last().copied().flatten()));
@@ -242,7 +248,7 @@ fn merge_items(live: (&[Step], &[Value]), config: (&[Step], &[Value]), item: Pla
         }
         let mine = first(step);
         left.next_if(|(at, _)| Some(*at) == mine);
-        // One that the live list has twice is replaced.
+        // An item that is duplicated in the live list is replaced, not merged.
         out.push(match places.get(step).map(Vec::as_slice) {
             Some([(_, old)]) => merge(old, value, Some(item)),
             _ => value.clone(),
@@ -252,7 +258,9 @@ fn merge_items(live: (&[Step], &[Value]), config: (&[Step], &[Value]), item: Pla
     out
 }
 
-/// The value without these fields. An object or list that has nothing left is null, and so is a whole that loses a part.
+/// Returns `value` without the fields in `to_remove`.
+///
+/// An object or list that ends up empty becomes null, and so does an atomic value that loses a part.
 pub(super) fn remove(value: &Value, gone: &Set, place: Option<Place<'_>>) -> Value {
     match (shape(place), value) {
         (Shape::Object, Value::Object(fields)) => {
@@ -282,7 +290,7 @@ fn remove_below(value: &Value, gone: Option<&Set>, place: Option<Place<'_>>) -> 
     gone.map_or_else(|| value.clone(), |gone| remove(value, gone, place))
 }
 
-/// Drops the fields that are null or a list of items that has none, as the server's own types do; wholes are left alone.
+/// Drops null fields and empty associative lists, as the server's types do. Does not descend into atomic values.
 pub(super) fn omit_empty(value: &mut Value, place: Option<Place<'_>>) {
     match (shape(place), value) {
         (Shape::Object, Value::Object(fields)) => {

@@ -1,9 +1,11 @@
-//! Server-side apply: who owns which field of an object, and how an applied configuration merges into it.
+//! Server-side apply: tracks which manager owns each field of an object and merges applied configurations.
 //!
-//! Pure over `serde_json::Value`, with a [`Place`](super::place::Place) as schema. The rules are those of Kubernetes'
-//! structured-merge-diff and of apimachinery's `managedfields`; one version of each kind is assumed, so nothing is converted.
-//! Every walk goes along a value whose depth was checked against [`MAX_DEPTH`] first; items of lists are told apart in ordered
-//! maps, so the work is O(n log n) in the size of the object for each of its managers.
+//! These are pure functions over `serde_json::Value`, with a `SchemaCursor` as the schema. They follow Kubernetes'
+//! structured-merge-diff and apimachinery's `managedfields`. Each kind is assumed to have one version, so nothing is
+//! converted.
+//!
+//! Values are checked against [`MAX_DEPTH`] before any recursive traversal. List items are indexed in ordered maps, so
+//! the work per manager is O(n log n) in the size of the object.
 
 mod apply;
 mod conflicts;
@@ -20,10 +22,10 @@ pub use shape::owned;
 
 use serde_json::Value;
 
-/// How deep an object, a configuration or a `fieldsV1` may nest. A JSON parser's own bound is above this (128 in `serde_json`).
+/// Maximum nesting depth of an object, a configuration or a `fieldsV1`. It is below `serde_json`'s own limit of 128.
 pub const MAX_DEPTH: usize = 100;
 
-/// True if nothing in the value lies deeper than [`MAX_DEPTH`].
+/// Returns `true` if `value` is nested at most [`MAX_DEPTH`] levels deep.
 fn is_shallow(value: &Value) -> bool {
     fn within(value: &Value, left: usize) -> bool {
         match value {

@@ -1,8 +1,13 @@
-//! A set of fields of an object, and its JSON form `FieldsV1`.
+//! Sets of field paths and their JSON encoding, `FieldsV1`.
 //!
-//! A path is made of steps: `f:name` a field, `k:{"port":80}` the item of a list with these keys, `v:"x"` the item of this
-//! value, `i:0` the item at this index. Laws: what is written is read back equal; written steps are in order (fields, keys,
-//! values, indexes; `.` first); no child of a set is empty.
+//! A path is a sequence of elements:
+//! - `f:name` selects a field.
+//! - `k:{"port":80}` selects the list item with these keys.
+//! - `v:"x"` selects the list item with this value.
+//! - `i:0` selects the list item at this index.
+//!
+//! Invariants: a set round-trips through JSON; elements are serialized in order (`.`, fields, keys, values, indexes);
+//! no child set is empty.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,17 +17,17 @@ use serde_json::{Map, Value};
 
 use super::MAX_DEPTH;
 
-/// A JSON number, equal to another of the same value however they are written (80 and 80.0).
+/// A JSON number that compares by value, so that 80 equals 80.0.
 #[derive(Clone, Copy, Debug)]
 pub enum Number {
-    /// A whole number that JSON libraries hold as one.
+    /// An integer that fits in `i64` or `u64`.
     Int(i128),
-    /// Any other; never a whole number that fits 64 bits, never NaN.
+    /// Any other number. Never NaN, and never an integer that fits in 64 bits.
     Float(f64),
 }
 
 impl Number {
-    /// The number in JSON's form.
+    /// Converts a JSON number, normalizing integral floats to [`Number::Int`].
     #[must_use]
     pub fn from_json(number: &serde_json::Number) -> Self {
         const LOW: f64 = i64::MIN as f64;
@@ -34,7 +39,7 @@ impl Number {
             return Self::Int(int.into());
         }
         let float = number.as_f64().unwrap_or_default();
-        // HIGH is rounded up to 2^64, which does not fit.
+        // `HIGH` rounds up to 2^64, which does not fit in `u64`, so the range excludes it.
         if float.fract() == 0.0 && (LOW..HIGH).contains(&float) { Self::Int(float as i128) } else { Self::Float(float) }
     }
 
@@ -55,7 +60,7 @@ impl Ord for Number {
         match (self, other) {
             (Self::Int(a), Self::Int(b)) => a.cmp(b),
             (Self::Float(a), Self::Float(b)) => a.total_cmp(b),
-            // A float is broken, or outside of 64 bits: rounding the whole number cannot change which one is greater.
+            // A float is fractional or beyond 64 bits, so rounding the integer cannot change which is greater.
             (Self::Int(a), Self::Float(b)) => (*a as f64).total_cmp(b).then(Ordering::Less),
             (Self::Float(_), Self::Int(_)) => other.cmp(self).reverse(),
         }
@@ -76,21 +81,21 @@ impl PartialEq for Number {
 
 impl Eq for Number {}
 
-/// A JSON value that is no object and no list, in structured-merge-diff's order.
+/// A JSON value other than an object or a list, ordered as in structured-merge-diff.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scalar {
     /// A number.
     Number(Number),
     /// A string.
     String(String),
-    /// true or false.
+    /// A boolean.
     Bool(bool),
-    /// null.
+    /// JSON null.
     Null,
 }
 
 impl Scalar {
-    /// The scalar in JSON's form; `None`: it is an object or a list.
+    /// Converts a JSON value. Returns `None` for an object or a list.
     #[must_use]
     pub fn from_json(value: &Value) -> Option<Self> {
         match value {
@@ -102,7 +107,7 @@ impl Scalar {
         }
     }
 
-    /// Its JSON form.
+    /// Converts the scalar to JSON.
     #[must_use]
     pub fn to_json(&self) -> Value {
         match self {
@@ -123,38 +128,39 @@ impl fmt::Display for Scalar {
     }
 }
 
-/// One step of a path (structured-merge-diff's `PathElement`), in its order.
+/// One element of a [`FieldPath`], ordered like structured-merge-diff's type of the same name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// A field of an object.
     Field(String),
-    /// The item of a list whose fields have these values; by name.
+    /// The list item whose key fields have these values. The keys are sorted by name.
     Key(Vec<(String, Scalar)>),
-    /// The item of a list that is this.
+    /// The list item with this value.
     Value(Scalar),
-    /// The item of a list at this index.
+    /// The list item at this index.
     Index(i64),
 }
 
 impl Step {
-    /// A field of this name.
+    /// Returns the element that selects the field `name`.
     #[must_use]
     pub fn field(name: &str) -> Self {
         Self::Field(name.to_owned())
     }
 
-    /// Reads a step of `FieldsV1`; `None`: of a kind that a later version may know, to be left out.
+    /// Parses a `FieldsV1` key. Returns `None` for an unknown prefix, which a later version may define and callers
+    /// should skip.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns an error if the key is malformed.
     pub fn parse(text: &str) -> Result<Option<Self>, String> {
         if text.len() < 2 {
-            return Err(format!("a step of fieldsV1 has at least 2 characters: {text:?}"));
+            return Err(format!("fieldsV1 key must have at least 2 characters: {text:?}"));
         }
         let Some((kind, rest)) = text.split_once(':').filter(|(kind, _)| kind.len() == 1) else {
-            return Err(format!("a step of fieldsV1 has a colon after its first character: {text:?}"));
+            return Err(format!("fieldsV1 key must have a colon after its first character: {text:?}"));
         };
-        let bad = || format!("a step of fieldsV1 cannot be read: {text:?}");
+        let bad = || format!("invalid fieldsV1 key: {text:?}");
         match kind {
             "f" => Ok(Some(Self::field(rest))),
             "v" => {
@@ -173,7 +179,7 @@ impl Step {
         }
     }
 
-    /// The step as `FieldsV1` has it; keys are compact JSON, by name.
+    /// Renders the element as a `FieldsV1` key. List keys become compact JSON, sorted by name.
     #[must_use]
     pub fn render(&self) -> String {
         match self {
@@ -202,7 +208,7 @@ impl fmt::Display for Step {
     }
 }
 
-/// The way to a field, written as Kubernetes' errors do: `.spec.ports[port=80,protocol="TCP"].targetPort`.
+/// The path to a field, displayed as in Kubernetes' errors: `.spec.ports[port=80,protocol="TCP"].targetPort`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Path(pub Vec<Step>);
 
@@ -212,7 +218,7 @@ impl fmt::Display for Path {
     }
 }
 
-/// A set of fields. A field that is in it says nothing of the fields around or below.
+/// A set of field paths, stored as a trie. Containing a field does not imply containing its parents or children.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Set {
     pub(super) members: BTreeSet<Step>,
@@ -220,13 +226,13 @@ pub struct Set {
 }
 
 impl Set {
-    /// True if no field is in it.
+    /// Returns `true` if the set contains no fields.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.members.is_empty() && self.children.is_empty()
     }
 
-    /// Puts in a field, but none of those around it. The whole object cannot be owned: an empty path does nothing.
+    /// Inserts a field, but not its parents. An empty path is ignored, because the object's root cannot be owned.
     pub fn insert(&mut self, path: &[Step]) {
         match path {
             [] => {}
@@ -235,7 +241,7 @@ impl Set {
         }
     }
 
-    /// True if the field is in it.
+    /// Returns `true` if the set contains the field at `path`.
     #[must_use]
     pub fn has(&self, path: &[Step]) -> bool {
         match path {
@@ -245,14 +251,14 @@ impl Set {
         }
     }
 
-    /// Puts a set below a step; an empty one does nothing.
+    /// Inserts `child` as the subtree under `element`, unless it is empty.
     pub(super) fn graft(&mut self, step: Step, child: Self) {
         if !child.is_empty() {
             self.children.insert(step, child);
         }
     }
 
-    /// What is in one or the other.
+    /// Returns the fields that are in either set.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         let mut all = self.clone();
@@ -264,7 +270,7 @@ impl Set {
         all
     }
 
-    /// What is in both.
+    /// Returns the fields that are in both sets.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Self {
         let mut both =
@@ -277,7 +283,7 @@ impl Set {
         both
     }
 
-    /// What is in this one and not in the other; what lies below a field of the other stays.
+    /// Returns the fields that are in `self` but not in `other`. Subtracting a field does not subtract its children.
     #[must_use]
     pub fn difference(&self, other: &Self) -> Self {
         let mut left = Self { members: self.members.difference(&other.members).cloned().collect(), ..Self::default() };
@@ -288,7 +294,7 @@ impl Set {
         left
     }
 
-    /// Without these fields of the whole object and all that lies below them.
+    /// Removes the given top-level fields and all their descendants.
     pub(super) fn without_top(mut self, names: &[&str]) -> Self {
         let named = |step: &Step| matches!(step, Step::Field(name) if names.contains(&name.as_str()));
         self.members.retain(|step| !named(step));
@@ -296,7 +302,7 @@ impl Set {
         self
     }
 
-    /// Only the fields that have none below them in this set.
+    /// Returns the fields that have no descendants in this set.
     #[must_use]
     pub fn leaves(&self) -> Self {
         let is_leaf = |step: &&Step| !self.children.contains_key(step);
@@ -306,7 +312,7 @@ impl Set {
         }
     }
 
-    /// Every field: those of a level in order, then those below.
+    /// Returns all paths in the set. The members of each level come first, in order, followed by their descendants.
     #[must_use]
     pub fn paths(&self) -> Vec<Path> {
         let mut out = Vec::new();
@@ -325,17 +331,17 @@ impl Set {
         }
     }
 
-    /// Reads `FieldsV1`.
+    /// Parses a `FieldsV1` value.
     ///
     /// # Errors
-    /// What is wrong with it; nested deeper than [`MAX_DEPTH`] is wrong too.
+    /// Returns an error if the value is malformed or nested deeper than [`MAX_DEPTH`].
     pub fn from_json(fields: &Value) -> Result<Self, String> {
         Ok(Self::read(fields, MAX_DEPTH)?.0)
     }
 
-    /// The set below a step, and whether the step itself is a member.
+    /// Parses a subtree. Also returns whether the subtree's root is itself a member.
     fn read(fields: &Value, left: usize) -> Result<(Self, bool), String> {
-        let Value::Object(fields) = fields else { return Err("fieldsV1 is made of objects".to_owned()) };
+        let Value::Object(fields) = fields else { return Err("fieldsV1 must contain only objects".to_owned()) };
         let Some(left) = left.checked_sub(1) else { return Err("fieldsV1 is nested too deeply".to_owned()) };
         let mut set = Self::default();
         let mut is_member = false;
@@ -355,7 +361,7 @@ impl Set {
         Ok((set, is_member))
     }
 
-    /// Writes `FieldsV1`.
+    /// Serializes the set as `FieldsV1`.
     #[must_use]
     pub fn to_json(&self) -> Value {
         Value::Object(self.write(false))

@@ -1,7 +1,7 @@
-//! What the schema makes of a value: which fields it owns, and whether it may be applied.
+//! Schema-driven traversal: computes the fields that a value owns and validates applied configurations.
 //!
-//! A place is an object whose fields are owned one by one, a list whose items are, or a whole that has one owner. A value
-//! that is not of its place's shape is a whole; so no value at all can make a walk fail.
+//! Each position in the schema has a [`Shape`] that determines how finely it is owned. A value whose type does not
+//! match its schema is treated as atomic, so traversal never fails.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +10,18 @@ use serde_json::Value;
 use super::super::place::{List, Place};
 use super::set::{Path, Scalar, Set, Step};
 
-/// How a place is owned.
+/// The granularity at which a value is owned.
 pub(super) enum Shape<'a> {
-    /// Field by field.
+    /// An object or map whose fields are owned individually.
     Object,
-    /// Item by item; told apart by these fields, or by themselves if there are none.
+    /// A list whose items are owned individually. Holds the item schema and the key fields; without key fields, items
+    /// are identified by value.
     Items(Place<'a>, Vec<&'a str>),
-    /// All at once.
+    /// A value that is owned as a whole.
     Whole,
 }
 
-/// How a place is owned; one that the schema does not have, all at once.
+/// Returns the [`Shape`] at `cursor`. A field that is not in the schema is atomic.
 pub(super) fn shape(place: Option<Place<'_>>) -> Shape<'_> {
     let Some(place) = place else { return Shape::Whole };
     if has_fields(place) {
@@ -37,18 +38,19 @@ fn has_fields(place: Place<'_>) -> bool {
     ["properties", "additionalProperties"].iter().any(|word| place.says(word).is_some_and(Value::is_object))
 }
 
-/// True if the schema names this field, so that it is no key of a map.
+/// Returns `true` if `name` is a declared property of a struct, as opposed to a map key.
 fn is_named(place: Place<'_>, name: &str) -> bool {
     place.says("properties").is_some_and(|fields| fields.get(name).is_some())
 }
 
-/// True of an object that the server's own types always have: a struct, which OpenAPI v3 gives the default `{}`.
+/// Returns `true` for a struct that is always present in Kubernetes' types. OpenAPI v3 gives such a struct the default
+/// `{}`.
 pub(super) fn is_always_there(place: Option<Place<'_>>) -> bool {
     let default = place.and_then(|place| place.says("default")).and_then(Value::as_object);
     default.is_some_and(serde_json::Map::is_empty) && matches!(shape(place), Shape::Object)
 }
 
-/// True of nothing, null, `{}` and `[]`.
+/// Returns `true` for a missing value, null, `{}` and `[]`.
 pub(super) fn is_void(value: Option<&Value>) -> bool {
     match value {
         None | Some(Value::Null) => true,
@@ -58,7 +60,8 @@ pub(super) fn is_void(value: Option<&Value>) -> bool {
     }
 }
 
-/// How an item of a list is told apart. A key that it lacks has the schema's default, as the protocol of a Service's port.
+/// Returns the path element that identifies a list item. A missing key takes the schema's default, as a Service port's
+/// `protocol` does.
 fn step_of(item: &Value, place: Place<'_>, keys: &[&str]) -> Result<Step, String> {
     if keys.is_empty() {
         return Scalar::from_json(item).filter(|scalar| *scalar != Scalar::Null).map(Step::Value).ok_or_else(|| {
@@ -89,7 +92,7 @@ fn step_of(item: &Value, place: Place<'_>, keys: &[&str]) -> Result<Step, String
     Ok(Step::Key(found))
 }
 
-/// Takes nulls out of the keys of items: what is decoded later takes them for absent, and so does whoever tells items apart.
+/// Removes null key fields from list items. Decoding later treats them as absent, so item identity must do the same.
 pub(super) fn drop_null_keys(value: &mut Value, place: Option<Place<'_>>) {
     match (shape(place), value) {
         (Shape::Object, Value::Object(fields)) => {
@@ -109,18 +112,19 @@ pub(super) fn drop_null_keys(value: &mut Value, place: Option<Place<'_>>) {
     }
 }
 
-/// How the items of a list are told apart; `None`: one of them cannot be, and the list is a whole.
+/// Returns the path element of every item. Returns `None` if an item cannot be identified, in which case the list is
+/// treated as atomic.
 pub(super) fn steps(items: &[Value], place: Place<'_>, keys: &[&str]) -> Option<Vec<Step>> {
     items.iter().map(|item| step_of(item, place, keys).ok()).collect()
 }
 
-/// The fields that an applied configuration owns (structured-merge-diff's `ToFieldSet`).
+/// Returns the fields that an applied configuration owns (structured-merge-diff's `ToFieldSet`).
 #[must_use]
 pub fn owned(value: &Value, place: Place<'_>) -> Set {
     below(value, Some(place)).0
 }
 
-/// The fields below a value, and whether it is itself one.
+/// Returns the owned fields below `value`, and whether `value` itself is an owned leaf.
 fn below(value: &Value, place: Option<Place<'_>>) -> (Set, bool) {
     let mut set = Set::default();
     match (shape(place), value) {
@@ -140,7 +144,7 @@ fn below(value: &Value, place: Option<Place<'_>>) -> (Set, bool) {
         (Shape::Items(item, keys), Value::Array(items)) => {
             let Some(steps) = steps(items, item, &keys) else { return (set, true) };
             for (step, value) in steps.into_iter().zip(items) {
-                // What is there twice is owned, but not what lies below.
+                // A duplicated item is owned, but its children are not.
                 if set.members.insert(step.clone()) {
                     set.graft(step, below(value, Some(item)).0);
                 } else {
@@ -153,7 +157,7 @@ fn below(value: &Value, place: Option<Place<'_>>) -> (Set, bool) {
     }
 }
 
-/// The set with every object around its fields that the schema names: who owns `.spec.a` keeps `.spec` there.
+/// Adds the declared parent fields of every field in `set`, so that owning `.spec.a` keeps `.spec` from being pruned.
 pub(super) fn with_named(set: &Set, place: Option<Place<'_>>) -> Set {
     let mut all = Set { members: set.members.clone(), ..Set::default() };
     for (step, child) in &set.children {
@@ -171,18 +175,21 @@ pub(super) fn with_named(set: &Set, place: Option<Place<'_>>) -> Set {
     all
 }
 
-/// How many of a configuration's faults are told.
+/// Maximum number of validation errors reported for one configuration.
 const FAULTS_MAX: usize = 20;
 
-/// What keeps a configuration from being applied, in Kubernetes' words (structured-merge-diff `typed/validate.go`): fields
-/// that the schema does not have, values of another shape, items that cannot be told apart or are there twice. At most
-/// [`FAULTS_MAX`]. Scalars are not checked against each other: whoever decodes the result does.
+/// Validates a configuration against the schema and returns up to [`MAX_ERRORS`] messages, worded as in
+/// structured-merge-diff `typed/validate.go`.
+///
+/// Reports undeclared fields, values of the wrong shape, and list items that are duplicated or cannot be identified. A
+/// scalar of the wrong type is left for the decoder of the merged object to reject.
 pub(super) fn faults(value: &Value, place: Place<'_>) -> Vec<String> {
     let mut faults = Vec::new();
     check(value, place, &mut (Path::default(), &mut faults));
     faults
 }
 
+/// Records an error. `state` holds the current path and the errors found so far.
 fn fault(told: &mut (Path, &mut Vec<String>), text: &str) {
     if told.1.len() < FAULTS_MAX {
         let path = told.0.to_string();
@@ -190,7 +197,7 @@ fn fault(told: &mut (Path, &mut Vec<String>), text: &str) {
     }
 }
 
-/// The beginning of a value, for an error.
+/// Returns the first 64 characters of a value's JSON, for error messages.
 fn brief(value: &Value) -> String {
     value.to_string().chars().take(64).collect()
 }

@@ -1,17 +1,20 @@
-//! The v2 document as protobuf: a `Document` of gnostic's `openapiv2/OpenAPIv2.proto`, which kubectl up to 1.26 reads. Pure.
+//! Encodes the v2 document as a protobuf `Document` (gnostic's `openapiv2/OpenAPIv2.proto`), which kubectl 1.26 and
+//! older read.
 //!
-//! Each message is a table from a word of the document to its field number and shape, so that encoding is one walk over JSON.
-//! Laws: a word that a table lacks is left out; what is `x-…` is kept as YAML, which JSON is; names stay in their order.
+//! Each message is a table that maps JSON keys to field numbers and types, so encoding is a single pass over the JSON.
+//!
+//! Invariants: keys that are not in the table are omitted; `x-` extensions are encoded as YAML, of which JSON is a
+//! subset; named entries keep their order.
 
 use serde_json::{Map, Value};
 
-/// A message: what its words are, and the field of its vendor extensions.
+/// A message definition: the JSON key, number and type of each field, and the field number for vendor extensions.
 struct Message {
     words: &'static [(&'static str, u32, Shape)],
     extensions: Option<u32>,
 }
 
-/// What a field holds.
+/// The protobuf type of a field.
 #[derive(Clone, Copy)]
 enum Shape {
     /// `string`
@@ -20,13 +23,13 @@ enum Shape {
     Texts,
     /// `bool`
     Flag,
-    /// `Any`: a value as YAML.
+    /// `Any`: a value encoded as YAML.
     Yaml,
-    /// A message.
+    /// A nested message.
     One(&'static Message),
-    /// A message whose field 1 is this: an item of a `oneof`, or a list of one.
+    /// A wrapper message with the value in field 1, used for a `oneof` case or a single-item list.
     In(&'static Shape),
-    /// A message whose field of this number is repeated: a pair of a name and a value for each word.
+    /// A message whose repeated field, with the given number, holds a name-value pair for each key of a JSON object.
     Entries(u32, &'static Shape),
     /// `repeated ParametersItem`
     Parameters,
@@ -124,7 +127,7 @@ static SCHEMA: Message = Message {
     extensions: Some(31),
 };
 
-/// A v2 document as protobuf.
+/// Encodes a v2 document as protobuf.
 pub(super) fn encode(document: &Value) -> Vec<u8> {
     let mut out = Vec::new();
     if let Value::Object(words) = document {
@@ -145,7 +148,7 @@ fn message(of: &Message, words: &Map<String, Value>, out: &mut Vec<u8>) {
     }
 }
 
-/// Recursion is as deep as a definition of ours: documents are never others'.
+/// Encodes one field. Recursion needs no limit, because only the built-in definitions are encoded.
 fn field(number: u32, shape: Shape, value: &Value, out: &mut Vec<u8>) {
     match (shape, value) {
         (Text, Value::String(text)) => bytes(number, text.as_bytes(), out),
@@ -165,7 +168,7 @@ fn field(number: u32, shape: Shape, value: &Value, out: &mut Vec<u8>) {
     }
 }
 
-/// A message of a name (field 1) and a value (field 2).
+/// Encodes a message with a name (field 1) and a value (field 2).
 fn pair(number: u32, (name, shape): (&str, Shape), value: &Value, out: &mut Vec<u8>) {
     nested(number, out, |own| {
         bytes(1, name.as_bytes(), own);
@@ -173,7 +176,8 @@ fn pair(number: u32, (name, shape): (&str, Shape), value: &Value, out: &mut Vec<
     });
 }
 
-/// A `ParametersItem`: a `Parameter` (1), which is of a body (1) or not (2), and then of a query (3) or of a path (4).
+/// Encodes a `ParametersItem`. Its `Parameter` (field 1) is a body parameter (1) or a non-body parameter (2), which in
+/// turn is a query (3) or path (4) parameter.
 fn parameter(number: u32, value: &Value, out: &mut Vec<u8>) {
     let not_body = |own: &mut Vec<u8>, number: u32, of: &'static Message| {
         nested(2, own, |own| field(number, One(of), value, own));

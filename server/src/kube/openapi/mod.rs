@@ -1,9 +1,13 @@
-//! The OpenAPI documents of the served kinds: v3 for each group and version, v2 as JSON and as protobuf. kubectl reads them
-//! for `explain`, to check the fields of a manifest, and to see what the server can do.
+//! OpenAPI documents for the served kinds: v3 per group version, and v2 as JSON and protobuf. kubectl uses them for
+//! `explain`, to validate manifests and to detect server features.
 //!
-//! Laws: every `$ref` of a document is to a definition that it has; the three forms say the same of each definition;
-//! documents are made when first asked for, and once. Definitions are k8s-openapi's, with its texts (written
-//! by the build script), extended by our own table of how lists and maps merge.
+//! The definitions and their descriptions come from k8s-openapi through the build script, extended with our own table
+//! of list and map merge strategies.
+//!
+//! Invariants:
+//! - Every `$ref` resolves within its document.
+//! - All three formats describe each definition identically.
+//! - Served documents are built once, on first use.
 
 mod definitions;
 mod gnostic;
@@ -22,32 +26,33 @@ use sha2::{Digest, Sha256};
 use crate::kube::kinds::{Kind, group_versions};
 use crate::kube::place::Definitions;
 
-/// What a client asks for in `Accept` to get [`v2_protobuf`]: kubectl up to 1.26 does (kube-openapi).
+/// The `Accept` value with which clients such as kubectl 1.26 and older request [`v2_protobuf`] (kube-openapi).
 pub const V2_PROTOBUF_ASKED: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
-/// The content type to answer that with: Go's MIME parser refuses the `@`, and then kubectl 1.20 the answer.
+/// The `Content-Type` of the protobuf response. It has no `@`, because Go's MIME parser rejects that character and
+/// kubectl 1.20 would then reject the response.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// Every definition by its name, in the form of OpenAPI v3, with the extensions of Kubernetes.
+/// Returns all definitions by name, in OpenAPI v3 form with the Kubernetes extensions.
 #[must_use]
 pub fn definitions() -> &'static Definitions {
     static MADE: OnceLock<Definitions> = OnceLock::new();
     MADE.get_or_init(definitions::all)
 }
 
-/// The name of a kind's definition.
+/// Returns the name of a kind's definition.
 #[must_use]
 pub fn definition_of(kind: &Kind) -> &'static str {
     kind.definition
 }
 
-/// The key of a group and version in `/openapi/v3`: "api/v1", "apis/discovery.k8s.io/v1". `/openapi/v3/KEY` is the path of
-/// its document (KEP-2896).
+/// Returns the key of a group version in `/openapi/v3`, such as `api/v1` or `apis/discovery.k8s.io/v1`. Its document is
+/// served at `/openapi/v3/KEY` (KEP-2896).
 #[must_use]
 pub fn v3_key(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// `/openapi/v3`: where the document of each group and version is; the hash is that of its content.
+/// Returns the `/openapi/v3` index: the URL of each group version's document, including its content hash.
 #[must_use]
 pub fn v3_index() -> Value {
     let entry = |(key, text): (&String, &String)| {
@@ -57,7 +62,7 @@ pub fn v3_index() -> Value {
     json!({ "paths": v3_texts().iter().map(entry).collect::<Map<_, _>>() })
 }
 
-/// The document of a group and version ([`v3_key`]), made anew; `None`: it is not served.
+/// Builds the v3 document for a [`v3_key`]. Returns `None` if the group version is not served.
 #[must_use]
 pub fn v3(group_version: &str) -> Option<Value> {
     let (group, version) =
@@ -65,33 +70,33 @@ pub fn v3(group_version: &str) -> Option<Value> {
     Some(v3::document(group, version))
 }
 
-/// The same as JSON text: what to serve.
+/// Returns the [`v3()`] document for a [`v3_key`] as cached JSON text.
 #[must_use]
 pub fn v3_text(group_version: &str) -> Option<&'static str> {
     v3_texts().get(group_version).map(String::as_str)
 }
 
-/// `/openapi/v2` (swagger 2.0), made anew.
+/// Builds the `/openapi/v2` (Swagger 2.0) document.
 #[must_use]
 pub fn v2() -> Value {
     v2::document()
 }
 
-/// The same as JSON text: what to serve.
+/// Returns the [`v2()`] document as cached JSON text.
 #[must_use]
 pub fn v2_text() -> &'static str {
     static MADE: OnceLock<String> = OnceLock::new();
     MADE.get_or_init(|| v2().to_string())
 }
 
-/// The same as a gnostic `openapi.v2.Document`: what to serve to a client that asks for [`V2_PROTOBUF`].
+/// Returns the [`v2()`] document as a cached gnostic `openapi.v2.Document`, served as [`V2_PROTOBUF`].
 #[must_use]
 pub fn v2_protobuf() -> &'static [u8] {
     static MADE: OnceLock<Vec<u8>> = OnceLock::new();
     MADE.get_or_init(|| gnostic::encode(&v2()))
 }
 
-/// A hash of a document's content, for an `ETag` and for `?hash=`: the same for the same content everywhere.
+/// Hashes a document for use in `ETag` and `?hash=`. The same content has the same hash on every server.
 #[must_use]
 pub fn hash(content: &[u8]) -> String {
     HEXUPPER.encode(&Sha256::digest(content))

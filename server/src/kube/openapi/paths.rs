@@ -1,61 +1,62 @@
-//! What can be asked of the server, path by path, in no document's form: the forms of v2 and v3 are made from it. Pure.
+//! A format-independent description of the API's paths and operations, from which the v2 and v3 documents are built.
 //!
-//! Law: an operation is here if and only if its verb is in the table of kinds. Parameters are those of Kubernetes' API
-//! concepts ("resource URIs", "dry run", "field validation"); kubectl looks for `dryRun` and `fieldValidation` on the PATCH of
-//! a kind, and for the patch content types.
+//! Invariant: an operation is listed if and only if its verb is in the table of kinds.
+//!
+//! The parameters follow Kubernetes' API concepts ("resource URIs", "dry run", "field validation"). kubectl detects
+//! server features by looking for `dryRun`, `fieldValidation` and the patch content types on a kind's PATCH operation.
 
 use super::definitions::{META, list_definition};
 use crate::kube::kinds::{Kind, kinds};
 
-/// A parameter of a query: name, type ("string", "integer", "boolean"), what it is for.
+/// A query parameter: name, type (`string`, `integer` or `boolean`) and description.
 pub(super) type Parameter = (&'static str, &'static str, &'static str);
 
-/// What the body of a request is of.
+/// The type of a request body.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Body {
-    /// There is none.
+    /// No body.
     None,
-    /// An object of this definition.
+    /// An object with the named definition.
     Object(String),
-    /// The options of a deletion: it may be left out.
+    /// An optional `DeleteOptions`.
     Options,
     /// A patch.
     Patch,
 }
 
-/// Something that can be asked of a path.
+/// An operation on a [`Path`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Operation {
-    /// HTTP method, in lower case as the documents have it.
+    /// The HTTP method, in lower case as in OpenAPI.
     pub(super) method: &'static str,
     /// `x-kubernetes-action`.
     pub(super) action: &'static str,
-    /// A name that no other operation has.
+    /// The unique `operationId`.
     pub(super) id: String,
-    /// What it does.
+    /// The description shown to users.
     pub(super) summary: String,
-    /// Parameters of the query.
+    /// The query parameters.
     pub(super) query: Vec<Parameter>,
-    /// Body of the request.
+    /// The request body.
     pub(super) body: Body,
-    /// HTTP codes of success.
+    /// The HTTP status codes of successful responses.
     pub(super) codes: &'static [&'static str],
-    /// The definition of the answer.
+    /// The definition name of the response body.
     pub(super) answer: String,
 }
 
-/// A path and what can be asked of it.
+/// An API path and its operations.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Path {
-    /// With `{namespace}` and `{name}` for what varies.
+    /// The path, with `{namespace}` and `{name}` placeholders.
     pub(super) template: String,
-    /// The kind that it is of.
+    /// The kind served at this path.
     pub(super) kind: &'static Kind,
-    /// One for each method, at least one.
+    /// One operation per HTTP method; never empty.
     pub(super) operations: Vec<Operation>,
 }
 
-/// Content types of a patch (RFC 6902, RFC 7386, and Kubernetes' own).
+/// The supported patch content types (RFC 6902, RFC 7386 and Kubernetes' own).
 pub(super) const PATCHES: &[&str] = &[
     "application/apply-patch+yaml",
     "application/json-patch+json",
@@ -64,30 +65,30 @@ pub(super) const PATCHES: &[&str] = &[
 ];
 
 const DRY_RUN: Parameter =
-    ("dryRun", "string", "All: check the request and answer as if it had been done, but keep nothing.");
-const FIELD_MANAGER: Parameter = ("fieldManager", "string", "Who owns the fields that the request sets.");
+    ("dryRun", "string", "Set to All to validate the request without saving any changes.");
+const FIELD_MANAGER: Parameter = ("fieldManager", "string", "Name of the manager that owns the fields set by this request.");
 const FIELD_VALIDATION: Parameter =
-    ("fieldValidation", "string", "What to do about unknown and duplicate fields: Ignore, Warn or Strict.");
-const FORCE: Parameter = ("force", "boolean", "True: take over fields that others own. Of an apply patch only.");
-const GRACE: Parameter = ("gracePeriodSeconds", "integer", "Seconds until the object is gone; 0: at once.");
+    ("fieldValidation", "string", "How to handle unknown and duplicate fields: Ignore, Warn or Strict.");
+const FORCE: Parameter = ("force", "boolean", "Take ownership of fields that other managers own. Only valid for apply patches.");
+const GRACE: Parameter = ("gracePeriodSeconds", "integer", "Seconds to wait before deleting the object. 0 deletes it immediately.");
 const ORPHAN: Parameter =
-    ("orphanDependents", "boolean", "Deprecated: use propagationPolicy. True: keep what the object owns.");
+    ("orphanDependents", "boolean", "Deprecated: use propagationPolicy. If true, dependent objects are not deleted.");
 const PROPAGATION: Parameter =
-    ("propagationPolicy", "string", "What becomes of what the object owns: Orphan, Background or Foreground.");
-const LABELS: Parameter = ("labelSelector", "string", "Only objects whose labels this selects.");
-const FIELDS: Parameter = ("fieldSelector", "string", "Only objects whose fields this selects.");
-const LIMIT: Parameter = ("limit", "integer", "At most so many objects in one answer; the rest by continue.");
-const CONTINUE: Parameter = ("continue", "string", "Goes on where an earlier answer of the same list ended.");
-const VERSION: Parameter = ("resourceVersion", "string", "The version of the state to read, or to watch from.");
+    ("propagationPolicy", "string", "How dependent objects are deleted: Orphan, Background or Foreground.");
+const LABELS: Parameter = ("labelSelector", "string", "Restricts the request to objects that match this label selector.");
+const FIELDS: Parameter = ("fieldSelector", "string", "Restricts the request to objects that match this field selector.");
+const LIMIT: Parameter = ("limit", "integer", "Maximum number of objects per response. Use continue to fetch the rest.");
+const CONTINUE: Parameter = ("continue", "string", "Continue token from a previous list response, used to fetch the next page.");
+const VERSION: Parameter = ("resourceVersion", "string", "Resource version to read at, or to start watching from.");
 const VERSION_MATCH: Parameter =
-    ("resourceVersionMatch", "string", "How to take resourceVersion: NotOlderThan or Exact.");
-const TIMEOUT: Parameter = ("timeoutSeconds", "integer", "Seconds until a list or watch ends, whatever it came to.");
+    ("resourceVersionMatch", "string", "How resourceVersion is matched: NotOlderThan or Exact.");
+const TIMEOUT: Parameter = ("timeoutSeconds", "integer", "Timeout of the list or watch in seconds, regardless of activity.");
 const INITIAL: Parameter =
-    ("sendInitialEvents", "boolean", "True: a watch starts with an event for each object that there is.");
-const BOOKMARKS: Parameter = ("allowWatchBookmarks", "boolean", "True: a watch may have events of type BOOKMARK.");
-const WATCH: Parameter = ("watch", "boolean", "True: events of changes, as a stream, in place of a list.");
+    ("sendInitialEvents", "boolean", "If true, a watch starts with an event for each existing object.");
+const BOOKMARKS: Parameter = ("allowWatchBookmarks", "boolean", "If true, a watch may send BOOKMARK events.");
+const WATCH: Parameter = ("watch", "boolean", "If true, stream change events instead of returning a list.");
 
-/// Every path, in order.
+/// Returns all paths, sorted by template.
 pub(super) fn all() -> Vec<Path> {
     let mut all: Vec<_> = kinds().iter().flat_map(of).filter(|path| !path.operations.is_empty()).collect();
     all.sort_by(|a, b| a.template.cmp(&b.template));
@@ -121,6 +122,7 @@ fn of(kind: &'static Kind) -> Vec<Path> {
 }
 
 enum Scope {
+    /// The kind's own collection: one namespace, or the cluster for a cluster-scoped kind.
     Own,
     AllNamespaces,
 }
@@ -132,7 +134,7 @@ fn list(kind: &Kind, scope: Scope) -> Option<Operation> {
         method: "get",
         action: "list",
         id,
-        summary: format!("Lists {}, or watches them.", kind.plural),
+        summary: format!("Lists or watches {}.", kind.plural),
         query: vec![BOOKMARKS, CONTINUE, FIELDS, LABELS, LIMIT, VERSION, VERSION_MATCH, INITIAL, TIMEOUT, WATCH],
         body: Body::None,
         codes: &["200"],
@@ -158,7 +160,7 @@ fn delete_all(kind: &Kind) -> Option<Operation> {
         method: "delete",
         action: "deletecollection",
         id: id_of(("delete", if kind.namespaced { "CollectionNamespaced" } else { "Collection" }), kind, ""),
-        summary: format!("Deletes the {} that the selectors name.", kind.plural),
+        summary: format!("Deletes the {} that match the selectors.", kind.plural),
         query: vec![
             CONTINUE,
             DRY_RUN,
@@ -179,7 +181,7 @@ fn delete_all(kind: &Kind) -> Option<Operation> {
     })
 }
 
-/// One object, or a part of it.
+/// The target of an operation: a single object or one of its subresources.
 struct Target {
     kind: &'static Kind,
     part: &'static str,
@@ -191,7 +193,7 @@ impl Target {
         self.verbs.contains(&verb)
     }
 
-    /// "one service", "the status of one service"
+    /// Describes the target, as in "one service" or "the status of one service".
     fn named(&self) -> String {
         let one = format!("one {}", self.kind.singular);
         if self.part.is_empty() { one } else { format!("the {} of {one}", self.part) }
@@ -228,7 +230,7 @@ impl Target {
             method: "patch",
             action: "patch",
             id: id("patch", self.kind, self.part),
-            summary: format!("Changes some fields of {}, or applies them.", self.named()),
+            summary: format!("Patches {}, or applies a configuration to it.", self.named()),
             query: vec![DRY_RUN, FIELD_MANAGER, FIELD_VALIDATION, FORCE],
             body: Body::Patch,
             codes: &["200", "201"],
@@ -250,7 +252,7 @@ impl Target {
     }
 }
 
-/// "core_v1", "discovery_v1": what clients made from the documents are sorted by.
+/// Returns the tag by which generated clients group a kind's operations, such as `core_v1` or `discovery_v1`.
 pub(super) fn tag(kind: &Kind) -> String {
     format!("{}_{}", short_group(kind), kind.version)
 }
@@ -259,12 +261,13 @@ fn short_group(kind: &Kind) -> &'static str {
     if kind.group.is_empty() { "core" } else { kind.group.split('.').next().unwrap_or_default() }
 }
 
-/// "listCoreV1NamespacedService", "patchCoreV1NamespacedServiceStatus"
+/// Builds an operation ID such as `listCoreV1NamespacedService` or `patchCoreV1NamespacedServiceStatus`.
 fn id(verb: &str, kind: &Kind, part: &str) -> String {
     id_of((verb, if kind.namespaced { "Namespaced" } else { "" }), kind, part)
 }
 
-/// "listCoreV1ServiceForAllNamespaces", "deleteCoreV1CollectionNamespacedService"
+/// Builds an operation ID with an explicit scope and suffix, such as `listCoreV1ServiceForAllNamespaces` or
+/// `deleteCoreV1CollectionNamespacedService`.
 fn id_of((verb, scope): (&str, &str), kind: &Kind, part: &str) -> String {
     let group = capital(short_group(kind));
     format!("{verb}{group}{}{scope}{}{}", capital(kind.version), kind.kind, capital(part))

@@ -1,4 +1,4 @@
-//! Laws of the documents: complete, closed, and the same in every form.
+//! Tests that the documents are complete, self-contained and consistent across formats.
 
 mod crate_fields;
 mod protobuf;
@@ -27,7 +27,7 @@ fn references(schema: &Value, to: &mut BTreeSet<String>) {
     }
 }
 
-/// Every `$ref` of a document, and what it may be.
+/// Returns the `$ref` values that a document uses, and those that its definitions can satisfy.
 fn referred_and_had(document: &Value, (prefix, had): (&str, &Value)) -> (BTreeSet<String>, BTreeSet<String>) {
     let mut referred = BTreeSet::new();
     references(document, &mut referred);
@@ -35,7 +35,7 @@ fn referred_and_had(document: &Value, (prefix, had): (&str, &Value)) -> (BTreeSe
 }
 
 #[test]
-fn a_document_has_the_definitions_that_it_refers_to_and_no_others() {
+fn documents_contain_exactly_the_referenced_definitions() {
     for key in keys() {
         let document = v3(&key).unwrap();
         let (referred, had) = referred_and_had(&document, (SCHEMAS, &document["components"]["schemas"]));
@@ -47,7 +47,7 @@ fn a_document_has_the_definitions_that_it_refers_to_and_no_others() {
 }
 
 #[test]
-fn every_definition_is_in_the_document_of_some_group() {
+fn every_definition_appears_in_a_v3_document() {
     let documents: Vec<_> = keys().iter().map(|key| v3(key).unwrap()).collect();
     for name in definitions().keys() {
         assert!(documents.iter().any(|one| one["components"]["schemas"].get(name).is_some()), "{name}");
@@ -73,7 +73,7 @@ fn every_field_has_a_description_and_a_type() {
 }
 
 #[test]
-fn every_kind_and_list_has_a_definition_that_says_which_kind_it_is() {
+fn kinds_and_lists_declare_group_version_kind() {
     for kind in kinds() {
         let named = |kind_name: &str| json!([{ "group": kind.group, "kind": kind_name, "version": kind.version }]);
         let own = &definitions()[definition_of(kind)];
@@ -90,7 +90,7 @@ fn every_kind_and_list_has_a_definition_that_says_which_kind_it_is() {
 }
 
 #[test]
-fn required_is_what_kubernetes_requires() {
+fn required_fields_match_kubernetes() {
     for (definition, expected) in [
         ("core.v1.Service", &[][..]),
         ("core.v1.Pod", &[]),
@@ -114,7 +114,7 @@ fn required_is_what_kubernetes_requires() {
 }
 
 #[test]
-fn values_of_two_types_are_written_as_kubernetes_writes_them() {
+fn special_types_match_kubernetes_schemas() {
     let v2 = v2();
     let mut said: BTreeMap<&str, (Value, Value)> = BTreeMap::new();
     for name in ["util.intstr.IntOrString", "api.resource.Quantity", "apis.meta.v1.Time", "apis.meta.v1.FieldsV1"] {
@@ -140,7 +140,7 @@ fn values_of_two_types_are_written_as_kubernetes_writes_them() {
     assert_eq!(said, expected);
 }
 
-/// What is the same in both forms: fields with their words, but for how they refer.
+/// Normalizes a schema so that its v2 and v3 forms compare equal.
 fn comparable(schema: &Value) -> Value {
     let mut own = Map::new();
     for (word, value) in schema.as_object().unwrap() {
@@ -168,7 +168,7 @@ fn comparable(schema: &Value) -> Value {
 }
 
 #[test]
-fn v2_says_of_each_definition_what_v3_says() {
+fn v2_and_v3_definitions_agree() {
     let document = v2();
     let said = document["definitions"].as_object().unwrap();
     assert!(said.keys().eq(definitions().keys()));
@@ -176,12 +176,12 @@ fn v2_says_of_each_definition_what_v3_says() {
         assert_eq!(comparable(schema), comparable(&definitions()[name]), "{name}");
     }
     for word in ["allOf", "oneOf", "/components/"] {
-        assert!(!v2_text().contains(word), "{word} is not of v2");
+        assert!(!v2_text().contains(word), "{word} must not appear in the v2 document");
     }
 }
 
 #[test]
-fn the_index_names_each_document_by_its_content() {
+fn index_urls_contain_content_hashes() {
     let index = v3_index();
     let entries = index["paths"].as_object().unwrap();
     let names: BTreeSet<_> = entries.keys().cloned().collect();
@@ -198,13 +198,13 @@ fn the_index_names_each_document_by_its_content() {
 }
 
 #[test]
-fn the_hash_is_of_the_content() {
-    // SHA-256 of nothing, from FIPS 180-4's examples.
+fn hash_is_sha256_of_content() {
+    // The SHA-256 of the empty input.
     assert_eq!(hash(b""), "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855");
     assert_ne!(hash(b"a"), hash(b"b"));
 }
 
-/// Every operation of a document: (path, method) to its words.
+/// Returns a document's operations, keyed by path and method.
 fn operations(document: &Value) -> BTreeMap<(String, String), Value> {
     let mut all = BTreeMap::new();
     for (path, item) in document["paths"].as_object().unwrap() {
@@ -215,7 +215,7 @@ fn operations(document: &Value) -> BTreeMap<(String, String), Value> {
     all
 }
 
-/// (path, method, action) of all that a kind's verbs allow.
+/// Returns the `(path, method, action)` of every operation that a kind's verbs allow.
 fn allowed(kind: &Kind) -> BTreeSet<(String, String, String)> {
     let root = if kind.group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{}", kind.api_version()) };
     let space = if kind.namespaced { "/namespaces/{namespace}" } else { "" };
@@ -245,7 +245,7 @@ fn allowed(kind: &Kind) -> BTreeSet<(String, String, String)> {
 }
 
 #[test]
-fn operations_are_what_the_verbs_of_each_kind_allow() {
+fn operations_match_verbs_of_each_kind() {
     let mut of_v3 = BTreeMap::new();
     for key in keys() {
         of_v3.extend(operations(&v3(&key).unwrap()));
@@ -266,7 +266,7 @@ fn operations_are_what_the_verbs_of_each_kind_allow() {
 }
 
 #[test]
-fn an_operation_has_an_id_of_its_own() {
+fn operation_ids_are_unique() {
     let all = operations(&v2());
     let ids: BTreeSet<_> = all.values().map(|one| one["operationId"].as_str().unwrap()).collect();
     assert_eq!(ids.len(), all.len());
@@ -288,7 +288,7 @@ fn query_names(operation: &Value) -> BTreeSet<&str> {
 }
 
 #[test]
-fn kubectl_finds_field_validation_dry_run_and_patch_types_on_the_patch_of_each_kind() {
+fn patch_operations_advertise_features_for_kubectl() {
     let (mut of_v3, of_v2) = (BTreeMap::new(), operations(&v2()));
     for key in keys() {
         of_v3.extend(operations(&v3(&key).unwrap()));
@@ -308,11 +308,11 @@ fn kubectl_finds_field_validation_dry_run_and_patch_types_on_the_patch_of_each_k
         assert_eq!(of_v2[place]["consumes"], json!(types));
         patches += 1;
     }
-    assert_eq!(patches, 7 + 4, "each kind that can be patched, and each status");
+    assert_eq!(patches, 7 + 4, "expected one PATCH per patchable kind and per status subresource");
 }
 
 #[test]
-fn what_varies_in_a_path_is_a_parameter_of_it() {
+fn path_placeholders_are_declared_as_parameters() {
     for document in keys().iter().map(|key| v3(key).unwrap()).chain([v2()]) {
         for (path, item) in document["paths"].as_object().unwrap() {
             let parameters = item["parameters"].as_array().into_iter().flatten();

@@ -1,7 +1,7 @@
-//! The OpenAPI v2 (swagger 2.0) document of all kinds. Pure.
+//! Builds the OpenAPI v2 (Swagger 2.0) document for all kinds.
 //!
-//! Law: its definitions say what the v3 ones say, in the words of v2: a reference stands beside a description, and what is an
-//! integer or a string is a string of a format of its own.
+//! Invariant: its definitions equal the v3 ones, translated to v2. A `$ref` is not wrapped in an `allOf`, and an
+//! integer-or-string becomes a string with its own `format`.
 
 use serde_json::{Map, Value, json};
 
@@ -23,7 +23,7 @@ pub(super) fn document() -> Value {
     })
 }
 
-/// A schema in the words of v2. Recursion is as deep as a definition of ours.
+/// Converts a v3 schema to v2. Recursion is bounded by the built-in definitions.
 fn schema(said: &Value) -> Value {
     let Some(words) = said.as_object() else { return said.clone() };
     let mut own = Map::new();

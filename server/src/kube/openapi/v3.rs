@@ -1,6 +1,6 @@
-//! The OpenAPI v3 document of one group and version (KEP-2896). Pure.
+//! Builds the OpenAPI v3 document for one group version (KEP-2896).
 //!
-//! Law: it has the definitions that its operations refer to, and those that these refer to, and no others.
+//! Invariant: it contains exactly the definitions that are reachable from its operations.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +25,7 @@ pub(super) fn document(group: &str, version: &str) -> Value {
     })
 }
 
-/// The definitions that an operation refers to.
+/// Returns the names of an operation's request and response definitions.
 pub(super) fn named(operation: &Operation) -> Vec<String> {
     let body = match &operation.body {
         Body::None => None,
@@ -36,7 +36,7 @@ pub(super) fn named(operation: &Operation) -> Vec<String> {
     body.into_iter().chain([operation.answer.clone()]).collect()
 }
 
-/// These definitions and all that they refer to, in order of name.
+/// Returns the names in `roots` and of all definitions that they refer to, transitively.
 pub(super) fn reachable(from: impl Iterator<Item = String>) -> BTreeSet<String> {
     let mut seen = BTreeSet::new();
     let mut left: Vec<String> = from.collect();
@@ -49,7 +49,7 @@ pub(super) fn reachable(from: impl Iterator<Item = String>) -> BTreeSet<String> 
     seen
 }
 
-/// Every name that a schema refers to. Recursion is as deep as a definition of ours.
+/// Collects the name of every definition that `schema` refers to. Recursion is bounded by the built-in definitions.
 fn add_references(schema: &Value, to: &mut Vec<String>) {
     to.extend(referred(schema).map(str::to_owned));
     match schema {
@@ -71,7 +71,7 @@ fn path_item(path: &Path) -> Value {
     Value::Object(item)
 }
 
-/// Each part of a path that varies, in a document's own form.
+/// Returns a parameter for each placeholder in `template`, built by `render(name, description)`.
 pub(super) fn path_parameters(template: &str, form: &dyn Fn(&str, &str) -> Value) -> Vec<Value> {
     let all = [("name", "Name of the object."), ("namespace", "Namespace of the object.")];
     let own = all.into_iter().filter(|(name, _)| template.contains(&format!("{{{name}}}")));
@@ -129,7 +129,7 @@ fn responses(one: &Operation) -> Value {
     Value::Object(all)
 }
 
-/// What an HTTP code means (RFC 9110).
+/// Returns the reason phrase of an HTTP status code (RFC 9110).
 pub(super) fn meaning(code: &str) -> &'static str {
     match code {
         "201" => "Created",

@@ -1,13 +1,16 @@
-//! Client-side apply of ports that share a number: its patch goes by number alone, and may lack a port or mix two (patch.go,
-//! `mergeMap` of what is deleted and what is changed). But it carries the whole configuration, as an annotation, and so does the
-//! live object of the one before: they tell what is meant, by number and protocol.
+//! Handles client-side `kubectl apply` of Service ports that share a port number.
+//!
+//! kubectl computes its patch by port number alone, so the patch may omit a port or mix up two (`mergeMap` of deletions
+//! and changes in patch.go). However, the patch carries the full new configuration in the last-applied annotation, and
+//! the live object carries the previous one. A three-way merge by number and protocol recovers the intended ports.
 
 use crate::kube::fields::last_applied;
 use fairlead_proto::manifest;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
-/// The ports that a client-side apply makes of the live ones, if several share a number; `None`: the patch itself tells.
+/// Returns the ports that a client-side apply intends, if several ports share a number. Returns `None` if the patch
+/// should be applied as written.
 pub(super) fn ports(live: &Value, patch: &Map<String, Value>) -> Option<Value> {
     let changed = |name: &str| patch.get("spec").is_some_and(|spec| spec.get(name).is_some());
     if !changed("ports") {
@@ -24,7 +27,7 @@ pub(super) fn ports(live: &Value, patch: &Map<String, Value>) -> Option<Value> {
     merged.pointer_mut("/spec/ports").map(Value::take)
 }
 
-/// The ports of a configuration.
+/// Extracts `spec.ports` from a configuration.
 fn of(mut configuration: Value) -> Option<Value> {
     configuration.pointer_mut("/spec/ports").map(Value::take).filter(Value::is_array)
 }

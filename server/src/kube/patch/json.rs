@@ -1,15 +1,20 @@
-//! RFC 6902, JSON patch, with the pointers of RFC 6901: operations in order, all or none.
+//! JSON patch (RFC 6902) with JSON pointers (RFC 6901). Operations are applied in order and atomically.
 //!
-//! As the RFC says, but for what Kubernetes' clients rely on (evanphx/json-patch v4): `replace` of a missing field of a map adds
-//! it; `test` of a missing field against null holds; an index of -1 is the last item. Stricter than it, as the RFC is: a `copy` from
-//! nothing, an `add` or `replace` without a value, and an index such as 01 are refused. Bounds: [`MAX_OPERATIONS`],
-//! [`MAX_COPIED`] bytes of copies, [`MAX_STEPS`] of work, [`MAX_DEPTH`] of the result.
+//! It deviates from the RFC where Kubernetes clients rely on evanphx/json-patch v4:
+//! - `replace` of a missing map field adds the field.
+//! - `test` of a missing field against null succeeds.
+//! - Index -1 is the last item.
+//!
+//! Unlike that library, it follows the RFC in rejecting a `copy` from a missing path, an `add` or `replace` without a
+//! value, and indexes such as `01`.
+//!
+//! A patch is limited by [`MAX_OPERATIONS`], [`MAX_COPIED_BYTES`], [`MAX_STEPS`] and [`MAX_DEPTH`].
 
 use super::key::same;
 use super::{MAX_COPIED, MAX_DEPTH, MAX_OPERATIONS, MAX_STEPS, Refused, text};
 use serde_json::{Map, Value};
 
-/// The document with the operations applied.
+/// Returns a copy of `live` with the operations applied.
 pub(super) fn apply(live: &Value, operations: &[Value]) -> Result<Value, Refused> {
     if operations.len() > MAX_OPERATIONS {
         let got = operations.len();
@@ -24,7 +29,7 @@ pub(super) fn apply(live: &Value, operations: &[Value]) -> Result<Value, Refused
     Ok(run.root)
 }
 
-/// An operation as written. What is missing is missed only when it is applied, as in Kubernetes.
+/// A parsed operation. As in Kubernetes, missing members are reported only when it is applied.
 struct Operation<'a> {
     op: &'a str,
     path: Option<&'a str>,
@@ -39,7 +44,7 @@ impl<'a> Operation<'a> {
         };
         let word = |name: &str| match fields.get(name) {
             None | Some(Value::Null) => Ok(None),
-            Some(Value::String(word)) => Ok(Some(word.as_str())),
+            Some(Value::String(string)) => Ok(Some(string.as_str())),
             Some(other) => Err(undecodable(other, &format!("struct field jsonPatchOp.{name} of type string"))),
         };
         let op = word("op")?.unwrap_or("unknown");
@@ -47,41 +52,41 @@ impl<'a> Operation<'a> {
     }
 
     fn path(&self) -> Result<Vec<String>, String> {
-        pointer(self.path.ok_or("the path is missing")?)
+        pointer(self.path.ok_or("\"path\" is required")?)
     }
 
     fn from(&self) -> Result<Vec<String>, String> {
-        pointer(self.from.ok_or("the from is missing")?)
+        pointer(self.from.ok_or("\"from\" is required")?)
     }
 
     fn value(&self) -> Result<Value, String> {
-        self.value.cloned().ok_or_else(|| "the value is missing".to_owned())
+        self.value.cloned().ok_or_else(|| "\"value\" is required".to_owned())
     }
 }
 
-/// In the words of Go's decoder, as Kubernetes answers.
+/// Returns a decoding error worded like Go's JSON decoder, to match Kubernetes.
 fn undecodable(got: &Value, into: &str) -> Refused {
     Refused::malformed(format!("error decoding patch: json: cannot unmarshal {} into Go {into}", text::kind(got)))
 }
 
-/// The steps of a pointer, unescaped (RFC 6901, 4).
+/// Splits a JSON pointer into unescaped tokens (RFC 6901, section 4).
 fn pointer(path: &str) -> Result<Vec<String>, String> {
     if path.is_empty() {
         return Ok(Vec::new());
     }
-    let steps = path.strip_prefix('/').ok_or_else(|| format!("{path:?} does not start with a slash"))?;
-    let step = |step: &str| {
-        // Each ~ is the start of ~0 or ~1.
+    let steps = path.strip_prefix('/').ok_or_else(|| format!("JSON pointer {path:?} must start with a slash"))?;
+    let unescape = |step: &str| {
+        // Every `~` must start `~0` or `~1`.
         let escapes = step.matches("~0").count() + step.matches("~1").count();
         if step.matches('~').count() != escapes {
-            return Err(format!("{path:?} has a ~ that is neither ~0 nor ~1"));
+            return Err(format!("JSON pointer {path:?} has an invalid escape; ~ must be followed by 0 or 1"));
         }
         Ok(step.replace("~1", "/").replace("~0", "~"))
     };
-    steps.split('/').map(step).collect()
+    steps.split('/').map(unescape).collect()
 }
 
-/// A whole number of RFC 6901 (no sign, no leading zero), or one counted from the end: -1 is the one before `end`.
+/// Parses an RFC 6901 list index, which has no leading zeros, or a negative index that counts back from `end`.
 fn number(step: &str, end: usize) -> Option<usize> {
     let digits = step.strip_prefix('-').unwrap_or(step);
     let zero_first = digits.starts_with('0') && step != "0";
@@ -92,13 +97,13 @@ fn number(step: &str, end: usize) -> Option<usize> {
     if digits.len() < step.len() { end.checked_sub(number) } else { Some(number) }
 }
 
-/// The index of an item that is there.
+/// Resolves `token` to the index of an existing item.
 fn index(step: &str, items: &[Value]) -> Option<usize> {
     number(step, items.len()).filter(|at| *at < items.len())
 }
 
 fn missing(path: &[String]) -> String {
-    format!("there is nothing at {:?}", path.iter().fold(String::new(), |path, step| path + "/" + step))
+    format!("path {:?} does not exist", path.iter().fold(String::new(), |path, step| path + "/" + step))
 }
 
 fn child<'v>(value: &'v Value, step: &str) -> Option<&'v Value> {
@@ -121,14 +126,14 @@ fn find_mut<'v>(root: &'v mut Value, path: &[String]) -> Option<&'v mut Value> {
     })
 }
 
-/// What a place is made of: a list or a map, where a value is put or taken.
+/// The map or list that contains an operation's target, with the last token of the path.
 enum Inside<'v> {
     Map(&'v mut Map<String, Value>, &'v str),
     List(&'v mut Vec<Value>, &'v str),
 }
 
 fn inside<'v>(root: &'v mut Value, path: &'v [String]) -> Result<Inside<'v>, String> {
-    let (last, above) = path.split_last().ok_or("that is the whole document")?;
+    let (last, above) = path.split_last().ok_or("the operation cannot target the document root")?;
     match find_mut(root, above) {
         Some(Value::Object(fields)) => Ok(Inside::Map(fields, last)),
         Some(Value::Array(items)) => Ok(Inside::List(items, last)),
@@ -136,13 +141,13 @@ fn inside<'v>(root: &'v mut Value, path: &'v [String]) -> Result<Inside<'v>, Str
     }
 }
 
-/// Work is paid for before it is done.
+/// Charges `steps` against [`MAX_STEPS`]. Call it before doing the work.
 fn pay(paid: &mut u64, steps: usize) -> Result<(), String> {
     *paid = paid.saturating_add(steps as u64);
     if *paid > MAX_STEPS { Err(format!("the patch takes more than {MAX_STEPS} steps")) } else { Ok(()) }
 }
 
-/// A patch being applied.
+/// The state of a JSON patch while it is being applied.
 struct Run {
     root: Value,
     copied: u64,
@@ -165,17 +170,17 @@ impl Run {
                 let value = find(&self.root, &from).ok_or_else(|| missing(&from))?;
                 self.copied = self.copied.saturating_add(bytes(value));
                 if self.copied > MAX_COPIED {
-                    return Err(format!("copies may add {MAX_COPIED} bytes, and these add {}", self.copied));
+                    return Err(format!("copy operations add {} bytes, which exceeds the limit of {MAX_COPIED}", self.copied));
                 }
                 let value = value.clone();
                 self.add(&path, value)
             }
             "test" => self.test(&operation.path()?, operation.value.unwrap_or(&Value::Null)),
-            other => Err(format!("there is no op {other:?}")),
+            other => Err(format!("unknown op {other:?}")),
         }
     }
 
-    /// Looks at all of a value that is to be put below `above` lists and maps.
+    /// Checks that `value` can be inserted at `depth` without exceeding [`MAX_DEPTH`], and charges for its size.
     fn weigh(&mut self, value: &Value, above: usize) -> Result<(), String> {
         let size = match value {
             Value::Array(items) => items.len(),
@@ -183,7 +188,7 @@ impl Run {
             _ => return Ok(()),
         };
         if above >= MAX_DEPTH {
-            return Err(format!("the result nests more than {MAX_DEPTH} deep"));
+            return Err(format!("the result nests more than {MAX_DEPTH} levels deep"));
         }
         pay(&mut self.steps, size)?;
         match value {
@@ -229,7 +234,7 @@ impl Run {
         self.weigh(&value, path.len())?;
         let place = match find_mut(&mut self.root, path) {
             Some(place) => place,
-            // Kubernetes' library asks for the map, not for the field.
+            // Kubernetes' library requires only the parent map to exist, not the field.
             None => match inside(&mut self.root, path)? {
                 Inside::Map(fields, name) => fields.entry(name).or_insert(Value::Null),
                 Inside::List(..) => return Err(missing(path)),
@@ -245,17 +250,17 @@ impl Run {
             (None, Some((_, above))) if find(&self.root, above).is_some_and(Value::is_object) => &Value::Null,
             _ => return Err(missing(path)),
         };
-        if same(found, value) { Ok(()) } else { Err(format!("{} is not {}", text::of(found), text::of(value))) }
+        if same(found, value) { Ok(()) } else { Err(format!("test failed: found {}, expected {}", text::of(found), text::of(value))) }
     }
 }
 
-/// Where an item is put into a list: before the one of this index, or at the end.
+/// Resolves `token` to the index at which `add` inserts: before an existing item, or at the end.
 fn place_of(step: &str, items: &[Value]) -> Result<usize, String> {
     let at = if step == "-" { Some(items.len()) } else { number(step, items.len() + 1) };
-    at.filter(|at| *at <= items.len()).ok_or_else(|| format!("a list of {} has no place {step:?}", items.len()))
+    at.filter(|at| *at <= items.len()).ok_or_else(|| format!("{step:?} is not a valid index for a list of length {}", items.len()))
 }
 
-/// The length of a value in JSON.
+/// Returns the length in bytes of a value's JSON encoding.
 fn bytes(value: &Value) -> u64 {
     value.to_string().len() as u64
 }

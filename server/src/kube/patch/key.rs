@@ -1,22 +1,22 @@
-//! What tells scalars apart, and when two values are the same.
+//! Comparable keys for scalars, and semantic equality of JSON values.
 //!
-//! Law: numbers are told apart by value, so that 80 and 80.0 are one number, without rounding (RFC 6902, 4.6).
+//! Invariant: numbers are compared by exact value, so 80 equals 80.0 and nothing is rounded (RFC 6902, 4.6).
 
 use serde_json::{Number, Value};
 use std::fmt;
 
-/// A scalar, by value.
+/// A scalar that is compared and ordered by value.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Key {
     Bool(bool),
     Whole(i128),
-    /// Bits of a number that is not whole, or beyond `Whole`.
+    /// The bits of a number that is fractional or too large for `Integer`.
     Float(u64),
     Text(String),
 }
 
 impl Key {
-    /// `None`: null, a list or a map.
+    /// Converts a scalar. Returns `None` for null, a list or a map.
     pub(super) fn of(value: &Value) -> Option<Self> {
         match value {
             Value::Bool(value) => Some(Self::Bool(*value)),
@@ -31,7 +31,7 @@ impl Key {
             return Self::Whole(whole);
         }
         let float = number.as_f64().unwrap_or_default();
-        // Every whole number below 2^126 that a float can hold, the conversion holds exactly.
+        // The cast is exact for every integral float below 2^126.
         if float.fract() == 0.0 && float.abs() < 2_f64.powi(126) {
             Self::Whole(float as i128)
         } else {
@@ -51,7 +51,7 @@ impl fmt::Display for Key {
     }
 }
 
-/// True if two values are equal: numbers by value, maps without regard to the order of fields.
+/// Returns `true` if two values are equal, comparing numbers by value and ignoring field order.
 pub(super) fn same(left: &Value, right: &Value) -> bool {
     match (left, right) {
         (Value::Number(left), Value::Number(right)) => Key::of_number(left) == Key::of_number(right),
@@ -72,7 +72,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn numbers_are_equal_by_value_and_without_rounding() {
+    fn compares_numbers_by_exact_value() {
         assert!(same(&json!(80), &json!(80.0)));
         assert!(same(&json!(0), &json!(-0.0)));
         assert!(same(&json!(1e300), &json!(1e300)));
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_are_equal_in_any_order_of_fields_but_lists_are_not() {
+    fn ignores_field_order_but_not_item_order() {
         assert!(same(&json!({"a": 1, "b": [1.0]}), &json!({"b": [1], "a": 1})));
         assert!(!same(&json!({"a": 1}), &json!({"a": 1, "b": null})));
         assert!(!same(&json!([1, 2]), &json!([2, 1])));

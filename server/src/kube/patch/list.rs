@@ -1,9 +1,14 @@
-//! Lists that merge in a strategic merge patch: of scalars (united) and of objects (merged by their merge key), and their order.
+//! Merges and orders lists for strategic merge patches. Scalar lists are unioned, and object lists are merged by their
+//! merge key.
 //!
-//! Order (patch.go, `normalizeElementOrder`): items of the patch, or of `$setElementOrder`, in that order; the others in the live
-//! one; where both are live, the live order weaves them; an item that is new goes before the live ones that follow. (Where the
-//! patch also deletes items, Kubernetes may weave new ones in elsewhere; both orders hold there too.) For several items of one
-//! merge key see `Rows` and `several`. Work is linear in both lists, but for sorting.
+//! Ordering follows `normalizeElementOrder` in Kubernetes' patch.go:
+//! - Items named by the patch, or by `$setElementOrder`, follow that order. The others keep their live order.
+//! - The two sequences are interleaved by live position. A new item goes before the live items that remain.
+//!
+//! If the patch also deletes items, Kubernetes may place new items elsewhere, but both relative orders still hold. For
+//! items that share a merge key, see [`IndexedList`] and the `duplicate_keys` module.
+//!
+//! Apart from sorting, the work is linear in the size of both lists.
 
 use super::key::Key;
 use super::strategic::{self, Item, adopt_items};
@@ -12,14 +17,14 @@ use serde_json::{Map, Value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 
-/// A `$setElementOrder`.
+/// A parsed `$setElementOrder` directive.
 pub(super) struct Order<'p> {
     pub(super) keys: Vec<Key>,
     pub(super) written: &'p [Value],
 }
 
 impl Order<'_> {
-    /// The patch's own items must be in the order, and in that order.
+    /// Checks that the patch's items all appear in the directive, in the same order.
     pub(super) fn check(&self, own: &[Value], place: Option<Place<'_>>) -> Result<(), Refused> {
         if self.keys.is_empty() {
             return Ok(());
@@ -46,7 +51,7 @@ fn merge_key(place: Option<Place<'_>>) -> Option<&str> {
     place.and_then(Place::merge_key)
 }
 
-/// What an item is told apart by: its merge key, or itself.
+/// Returns the key that identifies an item: its merge key field, or the item itself if there is no merge key.
 fn key_at(item: &Value, merge_key: Option<&str>) -> Result<Key, Refused> {
     let Some(name) = merge_key else {
         return Key::of(item).ok_or_else(|| mixed(&[], std::slice::from_ref(item)));
@@ -59,7 +64,7 @@ fn key_at(item: &Value, merge_key: Option<&str>) -> Result<Key, Refused> {
     }
 }
 
-/// The merge key of an item; Kubernetes' words if it has none.
+/// Returns the merge key of an object item, or Kubernetes' error if it is missing.
 fn key_of(item: &Map<String, Value>, name: &str) -> Result<Key, Refused> {
     let key = item.get(name).and_then(Key::of);
     key.ok_or_else(|| {
@@ -68,12 +73,12 @@ fn key_of(item: &Map<String, Value>, name: &str) -> Result<Key, Refused> {
     })
 }
 
-/// The keys of all items.
+/// Returns the key of every item. Fails if an item has none.
 pub(super) fn keys(items: &[Value], place: Option<Place<'_>>) -> Result<Vec<Key>, Refused> {
     items.iter().map(|item| key_at(item, merge_key(place))).collect()
 }
 
-/// The keys of those items that have one.
+/// Returns the keys of the items, skipping items that have none.
 pub(super) fn known_keys(items: &[Value], place: Option<Place<'_>>) -> Vec<Key> {
     let key = |item: &Value| match merge_key(place) {
         Some(name) => item.get(name).and_then(Key::of),
@@ -87,7 +92,7 @@ fn mixed(live: &[Value], patch: &[Value]) -> Refused {
     Refused::unfit(format!("list element types are not identical: [{all}]"))
 }
 
-/// Merges a list of a patch into a live one; `order` is the patch's order of it, if it has one.
+/// Merges a patch list into a live list. `order` is the list's `$setElementOrder`, or empty if there is none.
 pub(super) fn merge(
     live: &mut Vec<Value>,
     patch: &[Value],
@@ -112,7 +117,7 @@ pub(super) fn merge(
     }
 }
 
-/// Both lists' scalars, each once.
+/// Replaces `live` with the union of both scalar lists, without duplicates.
 fn unite(live: &mut Vec<Value>, patch: &[Value]) {
     let (before, order) = (known_keys(live, None), known_keys(patch, None));
     let mut seen = BTreeSet::new();
@@ -121,15 +126,15 @@ fn unite(live: &mut Vec<Value>, patch: &[Value]) {
     *live = weave(once.collect(), &order, &before);
 }
 
-/// What tells the items of a list of objects apart.
+/// The key fields and schema of a list of objects.
 pub(super) struct Keys<'a> {
-    /// The merge key.
+    /// The name of the merge key field.
     pub(super) merge: &'a str,
-    /// All keys of the list (`x-kubernetes-list-map-keys`).
+    /// The names of all key fields (`x-kubernetes-list-map-keys`), including the merge key.
     pub(super) all: Vec<&'a str>,
-    /// The place of the list.
+    /// The schema of the list.
     list: Option<Place<'a>>,
-    /// The place of an item.
+    /// The schema of an item.
     pub(super) item: Option<Place<'a>>,
 }
 
@@ -145,12 +150,12 @@ impl<'a> Keys<'a> {
         Self { merge, all, list: place, item: place.and_then(Place::item) }
     }
 
-    /// All keys of an item, if it states them all.
+    /// Returns the values of all key fields, or `None` if the item omits one.
     pub(super) fn exact(&self, item: &Map<String, Value>) -> Option<Vec<Key>> {
         self.all.iter().map(|name| item.get(*name).and_then(Key::of)).collect()
     }
 
-    /// True if both state a key, and not the same.
+    /// Returns `true` if both items set a key field to different values.
     pub(super) fn differ(&self, left: &Value, right: &Map<String, Value>) -> bool {
         self.all.iter().any(|name| match (left.get(*name).and_then(Key::of), right.get(*name).and_then(Key::of)) {
             (Some(left), Some(right)) => left != right,
@@ -188,7 +193,7 @@ fn keys_of_all(items: &[Value], merge: &str) -> Result<Vec<Key>, Refused> {
     items.iter().map(|item| key_at(item, Some(merge))).collect()
 }
 
-/// Deletes all items of these merge keys.
+/// Deletes every item whose merge key is in `deleted`.
 fn delete(live: &mut Vec<Value>, deleted: &[(Key, &Map<String, Value>)], keys: &Keys<'_>) {
     let gone: BTreeSet<&Key> = deleted.iter().map(|(key, _)| key).collect();
     if !gone.is_empty() {
@@ -196,22 +201,23 @@ fn delete(live: &mut Vec<Value>, deleted: &[(Key, &Map<String, Value>)], keys: &
     }
 }
 
-/// A live list of objects while a patch is merged into it.
+/// A live list of objects, indexed by key while a patch is merged into it.
 ///
-/// Several items of one merge key, such as ports 53/TCP and 53/UDP of a Service, whose merge key is `port` alone:
-/// - A patch item that states all of the list's own keys (`x-kubernetes-list-map-keys`) is merged into the item that has them;
-///   Kubernetes takes the first of that port, and makes both UDP.
-/// - Two patch items that state different protocols are two items; Kubernetes merges the second into the first.
-/// - Otherwise the first of that merge key is taken, as in Kubernetes, and a deletion takes all.
-/// - Of a patch with an order, which a client computed, `several` has settled them before.
+/// Items can share a merge key. For example, a Service's ports 53/TCP and 53/UDP are merged by `port` alone. Then:
+/// - A patch item that sets all key fields (`x-kubernetes-list-map-keys`) merges into the item with those values.
+///   Kubernetes would pick the first item with that port and make both UDP.
+/// - Two patch items with different protocols stay separate. Kubernetes would merge the second into the first.
+/// - Otherwise, as in Kubernetes, the first item with the merge key is used, and a deletion removes all of them.
+/// - In a patch with `$setElementOrder`, which a client computed, the `duplicate_keys` module has already resolved
+///   these items.
 struct Rows<'a> {
     keys: &'a Keys<'a>,
     items: Vec<(Key, Value)>,
-    /// By merge key, the first item.
+    /// Index of the first item with each merge key.
     first: BTreeMap<Key, usize>,
-    /// By all keys, the first item.
+    /// Index of the first item with each combination of all key fields.
     exact: BTreeMap<Vec<Key>, usize>,
-    /// Items that the patch has changed or added.
+    /// Indexes of the items that the patch has changed or added.
     claimed: BTreeSet<usize>,
 }
 
@@ -241,7 +247,7 @@ impl<'a> Rows<'a> {
     }
 
     fn merge(&mut self, patch: &[(Key, &Map<String, Value>)]) -> Result<(), Refused> {
-        // Those that say which item they mean come first, so that no other takes it.
+        // Claim exact matches first, so that a less specific patch item cannot take them.
         let meant = |(_, item): &(Key, &Map<String, Value>)| self.exact.get(&self.keys.exact(item)?).copied();
         let meant: Vec<Option<usize>> = patch.iter().map(meant).collect();
         self.claimed.extend(meant.iter().flatten());
@@ -259,7 +265,7 @@ impl<'a> Rows<'a> {
         Ok(())
     }
 
-    /// The item that a patch item is merged into; `None`: it is new.
+    /// Returns the index of the item that a patch item merges into, or `None` if the patch item is new.
     fn find(&self, key: &Key, item: &Map<String, Value>) -> Option<usize> {
         let first = self.first.get(key).copied()?;
         if let Some(exact) = self.keys.exact(item).and_then(|exact| self.exact.get(&exact)) {
@@ -281,7 +287,7 @@ impl<'a> Rows<'a> {
     }
 }
 
-/// Puts the items of a list in the order of a `$setElementOrder`; those that it does not name keep theirs (`before`).
+/// Orders a list by a `$setElementOrder`. Items that `order` does not name keep their order in `live_order`.
 pub(super) fn arrange(
     items: &mut Vec<Value>,
     place: Option<Place<'_>>,
@@ -293,7 +299,8 @@ pub(super) fn arrange(
     Ok(())
 }
 
-/// Items that `order` names in that order, the others as they were before, woven as they were before.
+/// Sorts the items named in `order` by that order and the rest by `live_order`, then interleaves the two by live
+/// position.
 fn weave(items: Vec<(Key, Value)>, order: &[Key], before: &[Key]) -> Vec<Value> {
     let (order, before) = (ranks(order), ranks(before));
     let rank = |key: &Key, ranks: &BTreeMap<&Key, usize>| ranks.get(key).copied();
@@ -314,7 +321,7 @@ fn weave(items: Vec<(Key, Value)>, order: &[Key], before: &[Key]) -> Vec<Value> 
     woven
 }
 
-/// By key, where it is first.
+/// Maps each key to the index of its first occurrence.
 fn ranks(keys: &[Key]) -> BTreeMap<&Key, usize> {
     let mut ranks = BTreeMap::new();
     for (at, key) in keys.iter().enumerate() {

@@ -1,11 +1,11 @@
-//! RFC 7396, JSON merge patch: null deletes a field, maps merge, all else replaces what is there.
+//! JSON merge patch (RFC 7396): null deletes a field, maps are merged, and any other value replaces the existing one.
 //!
-//! Laws: applying a patch twice is applying it once; what the patch does not name stays, in its order. Work is linear in the
-//! object and the patch: deletions are one sweep, whatever their number.
+//! Invariants: applying a patch is idempotent, and fields that it does not mention keep their values and order. The
+//! work is linear in the size of the object and the patch, because all deletions from a map take one pass.
 
 use serde_json::{Map, Value};
 
-/// The document with the patch applied.
+/// Returns a copy of `live` with the patch applied.
 pub(super) fn apply(live: &Value, patch: &Value) -> Value {
     let Value::Object(patch) = patch else { return patch.clone() };
     let mut fields = super::fields_of(live);
@@ -19,7 +19,7 @@ fn merge(live: &mut Map<String, Value>, patch: &Map<String, Value>) {
         match (value, live.get_mut(name)) {
             (Value::Null, _) => {}
             (Value::Object(patch), Some(Value::Object(live))) => merge(live, patch),
-            // Into nothing rather than a copy: a patch's nulls delete, they are never stored.
+            // Apply the value to null instead of cloning it, so that nested nulls are not stored.
             _ => drop(live.insert(name.clone(), apply(&Value::Null, value))),
         }
     }
@@ -33,7 +33,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn fields_are_set_merged_and_deleted() {
+    fn sets_merges_and_deletes_fields() {
         let cases = [
             (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
             (json!({"a": "b"}), json!({"b": "c"}), json!({"a": "b", "b": "c"})),
@@ -49,40 +49,40 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_replaced_and_keep_their_nulls() {
+    fn replaces_lists_and_keeps_their_nulls() {
         assert_eq!(apply(&json!({"l": [1, 2, 3]}), &json!({"l": [4]})), json!({"l": [4]}));
         assert_eq!(apply(&json!({"l": []}), &json!({"l": [null, {"a": null}]})), json!({"l": [null, {"a": null}]}));
         assert_eq!(apply(&json!({"l": {"a": 1}}), &json!({"l": [1]})), json!({"l": [1]}));
     }
 
     #[test]
-    fn a_patch_that_is_no_map_takes_the_place_of_the_document() {
+    fn non_object_patch_replaces_document() {
         assert_eq!(apply(&json!({"a": 1}), &json!(null)), json!(null));
         assert_eq!(apply(&json!({"a": 1}), &json!([1])), json!([1]));
         assert_eq!(apply(&json!([1]), &json!({"a": 1, "b": null})), json!({"a": 1}));
     }
 
     #[test]
-    fn fields_stay_in_their_order() {
+    fn preserves_field_order() {
         let patched = apply(&json!({"a": 1, "b": 2, "c": 3, "d": 4}), &json!({"e": 5, "b": null, "a": 0}));
         assert_eq!(patched.to_string(), r#"{"a":0,"c":3,"d":4,"e":5}"#);
     }
 
     #[test]
-    fn all_fields_of_a_large_map_can_be_deleted() {
+    fn deletes_all_fields_of_large_map() {
         let many = |value: &Value| Value::Object((0..50_000).map(|at| (format!("f{at}"), value.clone())).collect());
         assert_eq!(apply(&many(&json!(1)), &many(&Value::Null)), json!({}));
     }
 
     proptest! {
         #[test]
-        fn twice_is_once(live in document(), patch in small()) {
+        fn is_idempotent(live in document(), patch in small()) {
             let once = apply(&live, &patch);
             prop_assert_eq!(apply(&once, &patch), once);
         }
 
         #[test]
-        fn what_the_patch_does_not_name_stays(live in document(), patch in small()) {
+        fn preserves_unmentioned_fields(live in document(), patch in small()) {
             let patched = apply(&live, &patch);
             if let (Some(live), Some(patch)) = (live.as_object(), patch.as_object()) {
                 for (name, value) in live.iter().filter(|(name, _)| !patch.contains_key(*name)) {
@@ -92,7 +92,7 @@ mod tests {
         }
 
         #[test]
-        fn no_null_of_a_patch_is_stored_outside_lists(patch in small()) {
+        fn stores_no_nulls_outside_lists(patch in small()) {
             fn has_null(value: &Value) -> bool {
                 value.as_object().is_some_and(|fields| fields.values().any(|value| value.is_null() || has_null(value)))
             }

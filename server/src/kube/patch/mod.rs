@@ -1,8 +1,10 @@
-//! Patches of Kubernetes objects: RFC 6902 (JSON patch), RFC 7396 (merge patch) and Kubernetes' strategic merge patch. Pure.
+//! Applies patches to Kubernetes objects: JSON patch (RFC 6902), merge patch (RFC 7396) and strategic merge patch.
 //!
-//! Laws: the live object is never changed, only a copy, so that a refused patch has no effect. Objects stay objects. A document or
-//! patch more than [`MAX_DEPTH`] deep is refused, and so is a JSON patch that would make one, so that nothing here recurses
-//! deeper than that.
+//! Invariants:
+//! - Patches are applied to a copy, so a rejected patch has no effect.
+//! - The result is always a JSON object.
+//! - An object or patch nested deeper than [`MAX_DEPTH`] is rejected, as is a JSON patch that would produce one. This
+//!   bounds all recursion.
 
 mod applied;
 mod json;
@@ -19,35 +21,36 @@ use super::place::{List, Place};
 use serde_json::{Map, Value};
 use std::fmt;
 
-/// How deep lists and maps may nest in the live object, the patch and the result. Below what `serde_json` reads (128); the
-/// deepest of Kubernetes' own kinds needs fewer than 30.
+/// Maximum nesting depth of the live object, the patch and the result.
+///
+/// It is below `serde_json`'s limit of 128. The deepest Kubernetes kind needs fewer than 30 levels.
 pub const MAX_DEPTH: usize = 100;
 
-/// How many operations a JSON patch may have (Kubernetes: `maxJSONPatchOperations` of endpoints/handlers/patch.go).
+/// Maximum number of operations in a JSON patch (`maxJSONPatchOperations` in Kubernetes' endpoints/handlers/patch.go).
 pub const MAX_OPERATIONS: usize = 10_000;
 
-/// How many bytes of JSON the `copy` operations of one JSON patch may add (Kubernetes: `JSONPatchMaxCopyBytes`, 3 MiB).
+/// Maximum bytes of JSON that the `copy` operations of one JSON patch may add (Kubernetes' `JSONPatchMaxCopyBytes`).
 pub const MAX_COPIED: u64 = 3 << 20;
 
-/// How many list items, fields and values the operations of one JSON patch may visit or shift.
+/// Maximum number of list items, fields and values that one JSON patch may visit or shift.
 pub const MAX_STEPS: u64 = 16 << 20;
 
-/// What Kubernetes says of every 422 of this kind (`NewGenericServerResponse` of api/errors); it keeps the cause to itself.
+/// Kubernetes' generic 422 message (`NewGenericServerResponse` in api/errors), which omits the cause.
 const REJECTED: &str = "the server rejected our request due to an error in our request";
 
-/// What a patch is written in.
+/// The format of a patch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Type {
     /// RFC 6902: a list of operations.
     Json,
     /// RFC 7396: the changed fields; lists are replaced.
     Merge,
-    /// Kubernetes' own: the changed fields; lists merge as the schema says.
+    /// Strategic merge patch: the changed fields; lists merge according to the schema.
     Strategic,
 }
 
 impl Type {
-    /// By the `Content-Type` of a PATCH; parameters are ignored, names are compared without case (RFC 9110, 8.3.1).
+    /// Returns the patch type for a `Content-Type` header, ignoring parameters and case (RFC 9110, 8.3.1).
     #[must_use]
     pub fn of_content_type(value: &str) -> Option<Self> {
         let name = value.split(';').next().unwrap_or_default().trim();
@@ -60,14 +63,14 @@ impl Type {
     }
 }
 
-/// Why a patch was not applied.
+/// An error returned by [`apply`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// HTTP status: 400 (the patch is malformed), 413 (too many operations) or 422 (it does not fit the object).
+    /// The HTTP status: 400 (malformed patch), 413 (too many operations) or 422 (cannot be applied to the object).
     pub code: u16,
     /// The message of the `Status`.
     pub message: String,
-    /// What exactly is wrong, if the message does not say so: Kubernetes answers such a 422 with one text for all.
+    /// The specific cause, if `message` is Kubernetes' generic 422 text.
     pub cause: Option<String>,
 }
 
@@ -80,11 +83,12 @@ impl Refused {
         Self { code: 413, message: format!("Request entity is too large: {message}"), cause: None }
     }
 
-    /// It does not fit the object.
+    /// Creates a 422 error for a patch that cannot be applied to the object.
     pub fn unfit(message: impl Into<String>) -> Self {
         Self { code: 422, message: message.into(), cause: None }
     }
 
+    /// Creates a 422 error with Kubernetes' generic message and a specific cause.
     fn rejected(cause: impl Into<String>) -> Self {
         Self { code: 422, message: REJECTED.to_owned(), cause: Some(cause.into()) }
     }
@@ -101,17 +105,18 @@ impl fmt::Display for Refused {
 
 impl std::error::Error for Refused {}
 
-/// The live object with the patch applied; `place` (the schema of the object) is read for strategic merge patches only, and
-/// without one their lists are replaced.
+/// Returns a copy of `live` with the patch applied.
+///
+/// `cursor` is the object's schema. Only strategic merge patches use it; without it they replace all lists.
 ///
 /// # Errors
-/// [`Refused`], when the patch is malformed, does not fit the object, or exceeds a bound of this module.
+/// Returns a [`PatchError`] if the patch is malformed, cannot be applied to the object or exceeds a limit.
 pub fn apply(kind: Type, live: &Value, patch: &Value, place: Option<Place<'_>>) -> Result<Value, Refused> {
     if deeper_than(patch, MAX_DEPTH) {
-        return Err(Refused::malformed(format!("the patch nests more than {MAX_DEPTH} deep")));
+        return Err(Refused::malformed(format!("the patch nests more than {MAX_DEPTH} levels deep")));
     }
     if deeper_than(live, MAX_DEPTH) {
-        return Err(Refused::rejected(format!("the object nests more than {MAX_DEPTH} deep")));
+        return Err(Refused::rejected(format!("the object nests more than {MAX_DEPTH} levels deep")));
     }
     let patched = match (kind, patch) {
         (Type::Json, Value::Array(operations)) => json::apply(live, operations)?,
@@ -121,11 +126,11 @@ pub fn apply(kind: Type, live: &Value, patch: &Value, place: Option<Place<'_>>) 
     };
     match patched {
         Value::Object(_) => Ok(patched),
-        other => Err(Refused::rejected(format!("the patch makes the object a {}", text::kind(&other)))),
+        other => Err(Refused::rejected(format!("the patch makes the object a JSON {}; it must remain an object", text::kind(&other)))),
     }
 }
 
-/// In the words of Go's decoder, as Kubernetes answers.
+/// Returns the error for a patch with the wrong top-level JSON type, worded like Go's decoder to match Kubernetes.
 fn wrong_root(kind: Type, patch: &Value) -> Refused {
     let got = text::kind(patch);
     Refused::malformed(match kind {
@@ -141,7 +146,7 @@ fn wrong_root(kind: Type, patch: &Value) -> Refused {
     })
 }
 
-/// True if lists and maps nest deeper than that; looks no deeper itself.
+/// Returns `true` if `value` is nested more than `depth` levels deep. Never recurses beyond that depth.
 fn deeper_than(value: &Value, depth: usize) -> bool {
     let deeper = |inner: &Value| depth.checked_sub(1).is_none_or(|rest| deeper_than(inner, rest));
     match value {
@@ -151,7 +156,7 @@ fn deeper_than(value: &Value, depth: usize) -> bool {
     }
 }
 
-/// Fields of an object, or none.
+/// Clones the fields of an object. Returns an empty map for any other value.
 fn fields_of(value: &Value) -> Map<String, Value> {
     value.as_object().cloned().unwrap_or_default()
 }

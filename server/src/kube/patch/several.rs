@@ -1,11 +1,15 @@
-//! What a patch that a client computed means where several items share a merge key, as ports 53/TCP and 53/UDP of a Service do.
+//! Interprets client-computed patches for list items that share a merge key, such as a Service's ports 53/TCP and
+//! 53/UDP.
 //!
-//! A client pairs its items with the live ones by merge key alone, and writes down, of each pair, only what differs; then the
-//! items that are left: new ones whole, or a deletion for each that goes (patch.go, `diffListsOfMaps`). `$setElementOrder` names
-//! the merge key once for each item that is to be there. So the numbers tell which items are differences; and what one is a
-//! difference from is another item wherever it states a key, since what is equal isn't written.
-//! Law: an item is changed, added or taken out only if there is one such reading; else the patch is refused. Kubernetes merges
-//! all of them into the first item.
+//! A client pairs its items with the live ones by merge key alone and emits only the differing fields of each pair. It
+//! then emits the unpaired items: new items in full, and a deletion for each removed item (`diffListsOfMaps` in
+//! patch.go).
+//!
+//! `$setElementOrder` lists the merge key once per desired item, so the counts show which patch items are diffs. A diff
+//! omits equal fields, so a diff that sets a key field was computed against an item with a different value for it.
+//!
+//! Invariant: an item is changed, added or removed only if the patch has exactly one interpretation; otherwise the
+//! patch is rejected. Kubernetes instead merges all the patch items into the first live item.
 
 use super::key::Key;
 use super::list::Keys;
@@ -17,21 +21,21 @@ use std::mem::take;
 type Fields = Map<String, Value>;
 type Keyed<'p> = Vec<(Key, &'p Fields)>;
 
-/// The items of one merge key.
+/// The live items and patch items that share one merge key.
 #[derive(Default)]
 struct Group<'p> {
     live: Vec<Value>,
-    /// What the patch has of them, but for deletions.
+    /// The patch items, excluding deletions.
     patch: Vec<&'p Fields>,
     deletions: usize,
-    /// How many there are to be.
+    /// The number of items that should remain, according to `$setElementOrder`.
     wanted: usize,
 }
 
-/// Carries out what a patch says of merge keys that several items have or get, and takes it out of the patch.
+/// Applies the patch items whose merge key is or becomes shared by several items, and removes them from the patch.
 ///
 /// # Errors
-/// It can't be told which items are meant.
+/// Returns an error if it is ambiguous which items the patch refers to.
 pub(super) fn settle<'p>(
     live: &mut Vec<Value>,
     (plain, deleted): (&mut Keyed<'p>, &mut Keyed<'p>),
@@ -69,19 +73,19 @@ pub(super) fn settle<'p>(
 fn ambiguous(keys: &Keys<'_>, key: &Key) -> Refused {
     let (merge, all) = (keys.merge, keys.all.join(" and "));
     Refused::unfit(format!(
-        "the patch doesn't tell which items of {merge} {key} it means, because it tells them apart by {merge} alone: \
-         use kubectl replace, or kubectl apply --server-side, which go by {all}"
+        "the patch is ambiguous because several items have {merge} {key} and it identifies them by {merge} \
+             alone; use kubectl replace or kubectl apply --server-side, which identify them by {all}"
     ))
 }
 
 impl Group<'_> {
-    /// The items as they are to be; `None`: that can't be told.
+    /// Returns the group's items with the patch applied, or `None` if the patch is ambiguous.
     fn settled(self, keys: &Keys<'_>) -> Result<Option<Vec<Value>>, Refused> {
         let added = self.wanted.saturating_sub(self.live.len());
         let gone = self.live.len().saturating_sub(self.wanted);
         let Some(changed) = self.patch.len().checked_sub(added) else { return Ok(None) };
         let (changes, new) = self.patch.split_at(changed);
-        // Live items that the client leaves aside are somebody else's.
+        // Live items that the client neither lists nor deletes belong to another client.
         let others = gone > 0 && self.deletions == 0;
         let is_counted = self.deletions == gone && (gone == 0 || changed == self.wanted);
         if !others && !is_counted {
@@ -112,13 +116,14 @@ impl Group<'_> {
         Ok(Some(items))
     }
 
-    /// The live item that has all keys of a change.
+    /// Returns the index of the live item whose key fields all match `change`.
     fn same(&self, change: &Fields, keys: &Keys<'_>) -> Option<usize> {
         let exact = keys.exact(change)?;
         self.live.iter().position(|item| item.as_object().and_then(|item| keys.exact(item)).as_ref() == Some(&exact))
     }
 
-    /// The live item that a change is the difference from: the only one, or the only one of other keys.
+    /// Returns the index of the live item that `change` was diffed against: the only item, or the only one whose keys
+    /// differ from it.
     fn base(&self, change: &Fields, keys: &Keys<'_>) -> Option<usize> {
         if self.live.len() == 1 {
             return Some(0);

@@ -1,10 +1,16 @@
-//! Kubernetes' strategic merge patch: a merge patch whose lists merge as the schema says, and whose directives say the rest.
+//! Kubernetes' strategic merge patch: a merge patch with schema-driven list merging and `$` directives.
 //!
-//! Rules: sig-api-machinery/strategic-merge-patch.md of kubernetes/community, and what apimachinery's
-//! util/strategicpatch/patch.go makes of them. `$patch: replace` takes a map as it is, `$patch: delete` empties it; `$retainKeys`
-//! clears all fields but these; `$setElementOrder/<list>` orders a list; `$deleteFromPrimitiveList/<list>` takes scalars out.
-//! Laws: no directive and no null of a patch is ever stored; without order directives, twice is once. Where the schema does not
-//! know a field, its maps merge and its lists are replaced.
+//! It follows sig-api-machinery/strategic-merge-patch.md in kubernetes/community, as implemented by apimachinery's
+//! util/strategicpatch/patch.go:
+//! - `$patch: replace` replaces a map, and `$patch: delete` empties it.
+//! - `$retainKeys` removes all fields except those listed.
+//! - `$setElementOrder/<list>` orders a list.
+//! - `$deleteFromPrimitiveList/<list>` removes scalars from a list.
+//!
+//! For fields that are not in the schema, maps are merged and lists are replaced.
+//!
+//! Invariants: a patch's directives and null fields are never stored, and a patch without order directives is
+//! idempotent.
 
 use super::key::Key;
 use super::list::{self, Order};
@@ -21,7 +27,7 @@ const BAD_RETAIN: &str = "invalid patch format of retainKeys";
 const BAD_ORDER: &str = "invalid patch format of setElementOrder list";
 const BAD_DELETE: &str = "invalid patch format of primitive list";
 
-/// What a field of a patch is for.
+/// The role of a key in a patch map: a directive or an ordinary field.
 enum Field<'p> {
     Patch,
     Retain,
@@ -45,10 +51,13 @@ impl<'p> Field<'p> {
     }
 }
 
-/// The object with the patch applied.
+/// Returns a copy of `live` with the patch applied.
 ///
-/// Unlike Kubernetes: what it answers with 500 is 422 here; directives in what is new are carried out, where it drops or even
-/// stores them; what the patch both adds to and deletes from a list of scalars is deleted, where it leaves that to chance.
+/// Differences from Kubernetes:
+/// - Errors that Kubernetes reports as 500 are 422.
+/// - Directives inside new values are executed. Kubernetes drops or even stores them.
+/// - A scalar that the patch both adds to and deletes from a list is deleted. In Kubernetes the outcome is
+///   nondeterministic.
 pub(super) fn apply(live: &Value, patch: &Map<String, Value>, place: Option<Place<'_>>) -> Result<Value, Refused> {
     let mut fields = super::fields_of(live);
     let Some(ports) = applied::ports(live, patch) else {
@@ -86,7 +95,7 @@ pub(super) fn merge(
     }
 }
 
-/// Merges a patch into a map, whatever its `$patch` says.
+/// Merges a patch's fields into a map, ignoring its `$patch` directive.
 fn merge_fields(
     live: &mut Map<String, Value>,
     patch: &Map<String, Value>,
@@ -103,7 +112,7 @@ fn merge_fields(
             gone.insert(name.as_str());
         }
     }
-    // One sweep, whatever the number of deletions.
+    // Delete in one pass, so that the cost does not grow with the number of deletions.
     if !gone.is_empty() {
         live.retain(|name, _| !gone.contains(name.as_str()));
     }
@@ -115,7 +124,7 @@ fn merge_fields(
     Ok(())
 }
 
-/// The lists that have an order in the patch, merged and ordered; the names of those that need no more.
+/// Merges and orders the lists that have a `$setElementOrder`. Returns the names of the lists that it handled.
 fn merge_ordered<'p>(
     live: &mut Map<String, Value>,
     patch: &'p Map<String, Value>,
@@ -151,7 +160,7 @@ fn merge_ordered<'p>(
     Ok(merged)
 }
 
-/// True if the list here merges.
+/// Returns `true` if the list at `cursor` has the `merge` patch strategy.
 fn merges(place: Option<Place<'_>>) -> bool {
     place.is_some_and(|place| place.has_strategy("merge"))
 }
@@ -164,13 +173,13 @@ fn no_list(value: &Value) -> Refused {
     Refused::unfit(format!("expected a []interface {{}}, but received a {}", text::go_type(value)))
 }
 
-/// Kubernetes' words for a `$patch` that is none.
+/// Returns Kubernetes' error for an unknown `$patch` value.
 pub(super) fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> Refused {
     let map = text::of(&Value::Object(patch.clone()));
     Refused::unfit(format!("unknown patch type: {} in map: {map}", text::of(directive)))
 }
 
-/// Merges one field; false: it is to be removed.
+/// Merges one field. Returns `false` if the caller should remove the field.
 fn merge_field(
     live: &mut Map<String, Value>,
     (name, value): (&String, &Value),
@@ -197,7 +206,7 @@ fn merge_field(
     })
 }
 
-/// Clears what `$retainKeys` does not name; what the patch sets must be named.
+/// Removes the fields that `$retainKeys` does not list. Fails if the patch sets an unlisted field.
 fn retain(live: &mut Map<String, Value>, patch: &Map<String, Value>, names: &Value) -> Result<(), Refused> {
     let names = names.as_array().and_then(|names| names.iter().map(Value::as_str).collect::<Option<BTreeSet<_>>>());
     let names = names.ok_or_else(|| Refused::malformed(BAD_RETAIN))?;
@@ -211,7 +220,7 @@ fn retain(live: &mut Map<String, Value>, patch: &Map<String, Value>, names: &Val
     Ok(())
 }
 
-/// Takes scalars out of a list, whatever its strategy; no such list, nothing to do.
+/// Removes scalars from a list, regardless of its patch strategy. Does nothing if the list does not exist.
 fn take_scalars(live: &mut Map<String, Value>, name: &str, scalars: &Value) -> Result<(), Refused> {
     let scalars = scalars.as_array().and_then(|all| all.iter().map(Key::of).collect::<Option<BTreeSet<_>>>());
     let scalars = scalars.ok_or_else(|| Refused::malformed(BAD_DELETE))?;
@@ -221,8 +230,8 @@ fn take_scalars(live: &mut Map<String, Value>, name: &str, scalars: &Value) -> R
     Ok(())
 }
 
-/// A value of a patch as it is stored where nothing is to merge with: a map is merged into an empty one. `None`: nothing is
-/// stored.
+/// Converts a patch value that has no live counterpart into the value to store, by merging maps into empty ones.
+/// Returns `None` if nothing should be stored.
 pub(super) fn adopt(value: &Value, place: Option<Place<'_>>) -> Result<Option<Value>, Refused> {
     match value {
         Value::Null => Ok(None),
@@ -237,25 +246,27 @@ pub(super) fn adopt(value: &Value, place: Option<Place<'_>>) -> Result<Option<Va
     }
 }
 
-/// Items of the list here without those that are directives; a null item stays.
+/// Converts patch items into the items to store. Drops directive items and keeps null items.
 pub(super) fn adopt_items(items: &[Value], list: Option<Place<'_>>) -> Result<Vec<Value>, Refused> {
     let place = list.and_then(Place::item);
     let own = items.iter().filter(|item| item.get(PATCH).is_none());
     own.map(|item| Ok(adopt(item, place)?.unwrap_or(Value::Null))).collect()
 }
 
-/// What an item of a list in a patch is for.
+/// The role of an item in a patch list.
 pub(super) enum Item<'p> {
     Plain(&'p Map<String, Value>),
-    /// The live items of its merge key go.
+    /// Deletes the live items with the same merge key.
     Delete(&'p Map<String, Value>),
-    /// The other items of the patch take the place of the live ones.
+    /// Replaces the live list with the patch's other items.
     Replace,
 }
 
 impl<'p> Item<'p> {
+    /// Classifies an item by its `$patch` directive.
+    ///
     /// # Errors
-    /// If it has another `$patch`: `merge` is for schemas only.
+    /// Returns an error for any directive other than `delete` or `replace`. `merge` is valid only in schemas.
     pub(super) fn of(item: &'p Map<String, Value>) -> Result<Self, Refused> {
         match item.get(PATCH).map(|directive| (directive, directive.as_str())) {
             None => Ok(Self::Plain(item)),

@@ -1,27 +1,27 @@
-//! Values in the words of Go, as Kubernetes' messages quote them: `map[name:web port:80]`.
+//! Formats values as Go does, for messages that match Kubernetes': `map[name:web port:80]`.
 //!
-//! Law: a quote is never longer than [`LONGEST`] and an ellipsis, whatever the value.
+//! Invariant: the output is at most [`MAX_LEN`] bytes plus an ellipsis.
 
 use serde_json::Value;
 
-/// Bytes of a quoted value.
+/// Maximum length of a formatted value in bytes, excluding the ellipsis.
 const LONGEST: usize = 1024;
 
-/// A value as Go's `%v` prints it, with fields by name; the end of a long one is left off.
+/// Formats a value like Go's `%v`, with fields sorted by name. Long output is truncated.
 pub(super) fn of(value: &Value) -> String {
     let mut out = String::new();
     write(value, &mut out);
     closed(out)
 }
 
-/// A list as Go's `%v` prints it.
+/// Formats a list like Go's `%v`. Long output is truncated.
 pub(super) fn of_list(items: &[Value]) -> String {
     let mut out = String::new();
     write_list(items, &mut out);
     closed(out)
 }
 
-/// What Go's JSON decoder calls a value.
+/// Returns the name that Go's JSON decoder uses for the value's type.
 pub(in crate::kube) fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
@@ -33,7 +33,7 @@ pub(in crate::kube) fn kind(value: &Value) -> &'static str {
     }
 }
 
-/// The Go type that a decoded value has.
+/// Returns the Go type that the value decodes to.
 pub(super) fn go_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "%!s(<nil>)",
@@ -104,13 +104,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn maps_are_quoted_as_go_prints_them_by_name_of_field() {
+    fn formats_maps_like_go_with_sorted_fields() {
         let value = json!({"protocol": "UDP", "port": 53, "more": [null, true, {"a": 1.5}]});
         assert_eq!(of(&value), "map[more:[<nil> true map[a:1.5]] port:53 protocol:UDP]");
     }
 
     #[test]
-    fn long_values_are_cut_between_characters() {
+    fn truncates_long_values_at_char_boundary() {
         let long = "é".repeat(5000);
         for value in [json!(long), json!({ "name": long }), json!(vec!["ab"; 5000])] {
             let quoted = of(&value);

@@ -1,14 +1,14 @@
-//! The messages of `messages.txt`, and the JSON forms of those that have one of their own. Read once.
+//! The message definitions in `messages.txt`, and the conversions for messages with a custom JSON form.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// All messages.
+/// All message definitions, parsed on first use.
 pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| Schema::read(include_str!("messages.txt")));
 
-/// What a field is one or several of.
+/// The type of a field's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Type {
     String,
@@ -16,16 +16,16 @@ pub(super) enum Type {
     Int32,
     Int64,
     Bool,
-    /// A message, by its place in the schema.
+    /// A message, identified by its index in the [`Schema`].
     Message(usize),
 }
 
-/// How many there are.
+/// Whether a field is singular, repeated or a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Shape {
     One,
     List,
-    /// A map by string.
+    /// A map with string keys.
     ByName,
 }
 
@@ -33,31 +33,31 @@ pub(super) enum Shape {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Field {
     number: u32,
-    /// In JSON; empty: the message's fields are those of the one that holds it.
+    /// The JSON name. If empty, the nested message's fields are inlined into the parent.
     pub(super) name: &'static str,
     pub(super) shape: Shape,
     pub(super) of: Type,
-    /// A zero differs from an absent field, or may not be absent.
+    /// Whether a zero value is kept in JSON, because the field is required or zero differs from absent.
     pub(super) keeps_zero: bool,
 }
 
-/// A message.
+/// The definition of a protobuf message.
 #[derive(Debug)]
 pub(super) struct Message {
     group_version: &'static str,
     pub(super) name: &'static str,
-    /// If it isn't an object in JSON.
+    /// The custom JSON form, or `None` if the message becomes a plain object.
     pub(super) form: Option<Form>,
     fields: Vec<Field>,
 }
 
 impl Message {
-    /// The field of a number.
+    /// Returns the field with the given number.
     pub(super) fn field(&self, number: u32) -> Option<&Field> {
         self.fields.iter().find(|field| field.number == number)
     }
 
-    /// Kinds have metadata; `DeleteOptions` are one without.
+    /// Returns `true` for a top-level kind. Every kind has metadata, except `DeleteOptions`.
     fn is_kind(&self) -> bool {
         let has_metadata = self.fields.iter().any(|field| field.name == "metadata");
         (has_metadata && !self.group_version.starts_with("meta") && !self.name.ends_with("Template"))
@@ -68,7 +68,7 @@ impl Message {
 const DELETE_OPTIONS: &str = "DeleteOptions";
 const META: &str = "meta.k8s.io/v1";
 
-/// The messages, and where each is.
+/// All message definitions, indexed by group version and name.
 #[derive(Debug)]
 pub(super) struct Schema {
     messages: Vec<Message>,
@@ -106,7 +106,7 @@ impl Schema {
         schema
     }
 
-    /// `None`: the text is wrong, which a test rules out.
+    /// Parses a `NUMBER:JSON_NAME=TYPE` token. Returns `None` if it is malformed, which a test rules out.
     fn read_field(&self, group_version: &str, word: &'static str) -> Option<Field> {
         let (number, rest) = word.split_once(':')?;
         let (name, of) = rest.split_once('=')?;
@@ -130,33 +130,33 @@ impl Schema {
         Some(Field { number: number.parse().ok()?, name, shape, of, keeps_zero })
     }
 
-    /// The message at a place.
+    /// Returns the message at `index`.
     pub(super) fn at(&self, place: usize) -> Result<&Message, String> {
         self.messages.get(place).ok_or_else(|| "no such message".to_owned())
     }
 
-    /// The message of a kind.
+    /// Returns the message for a top-level kind.
     pub(super) fn kind(&self, api_version: &str, kind: &str) -> Option<&Message> {
-        // Clients send DeleteOptions in the group version of what they delete.
+        // Clients send `DeleteOptions` in the group version of the object being deleted.
         let api_version = if kind == DELETE_OPTIONS { META } else { api_version };
         let found = self.messages.get(*self.places.get(&(api_version, kind))?)?;
         found.is_kind().then_some(found)
     }
 
-    /// All kinds, by `apiVersion` and name.
+    /// Returns the `(apiVersion, kind)` pair of every top-level kind.
     pub(super) fn kinds(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         self.messages.iter().filter(|message| message.is_kind()).map(|message| (message.group_version, message.name))
     }
 }
 
-/// A JSON form of a message that isn't an object.
+/// The custom JSON form of a message that does not become a plain object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Form {
     /// `IntOrString`: a number or a string (apimachinery's util/intstr).
     IntOrString,
-    /// `RawExtension`, `FieldsV1`: JSON as it is.
+    /// `RawExtension` and `FieldsV1`: embedded JSON.
     Json,
-    /// `MicroTime`: RFC 3339 with six digits after the point (meta/v1 micro_time.go).
+    /// `MicroTime`: RFC 3339 with six fractional digits (meta/v1 micro_time.go).
     MicroTime,
     /// `Quantity`: a string (api/resource).
     Quantity,
@@ -179,7 +179,7 @@ impl Form {
         })
     }
 
-    /// From the fields of the message.
+    /// Converts the decoded fields of a message to this form.
     pub(super) fn json(self, fields: &Map<String, Value>) -> Result<Value, String> {
         let number = |name: &str| fields.get(name).and_then(Value::as_i64).unwrap_or_default();
         let text = |name: &str| fields.get(name).and_then(Value::as_str).unwrap_or_default();
@@ -187,16 +187,16 @@ impl Form {
             Self::IntOrString => match number("type") {
                 0 => Ok(number("intVal").into()),
                 1 => Ok(text("strVal").into()),
-                other => Err(format!("no type {other} of a number or string")),
+                other => Err(format!("unknown IntOrString type {other}")),
             },
             Self::Json if text("raw").is_empty() => Ok(Value::Null),
-            Self::Json => serde_json::from_str(text("raw")).map_err(|why| format!("JSON within it: {why}")),
+            Self::Json => serde_json::from_str(text("raw")).map_err(|why| format!("invalid embedded JSON: {why}")),
             Self::Quantity if text("string").is_empty() => Ok("0".into()),
             Self::Quantity => Ok(text("string").into()),
             Self::Strings => Ok(fields.get("items").cloned().unwrap_or_else(|| Value::Array(Vec::new()))),
             Self::Time | Self::MicroTime if fields.is_empty() => Ok(Value::Null),
             Self::Time => instant(number("seconds"), 0).map(|instant| format!("{instant:.0}").into()),
-            // Parts of a microsecond are dropped, as they are from JSON.
+            // Truncate to microseconds, as Kubernetes' JSON does.
             Self::MicroTime => {
                 instant(number("seconds"), number("nanos")).map(|instant| format!("{instant:.6}").into())
             }
@@ -204,10 +204,10 @@ impl Form {
     }
 }
 
-/// An instant of the years that RFC 3339 has: 0 to 9999.
+/// Builds a timestamp, which must fall within RFC 3339's years 0 to 9999.
 fn instant(seconds: i64, nanoseconds: i64) -> Result<Timestamp, String> {
     const FIRST: i64 = -62_167_219_200;
-    let out_of_range = || "a time is out of range".to_owned();
+    let out_of_range = || "timestamp is out of range".to_owned();
     let whole = Timestamp::from_second(seconds).map_err(|_| out_of_range())?;
     let instant = whole.checked_add(jiff::SignedDuration::from_nanos(nanoseconds)).map_err(|_| out_of_range())?;
     if instant.as_second() < FIRST { Err(out_of_range()) } else { Ok(instant) }
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_line_of_the_messages_is_understood() {
+    fn parses_every_field_definition() {
         let text = include_str!("messages.txt");
         let words = |line: &'static str| line.split_ascii_whitespace().filter(|word| word.contains(':'));
         let stated = text.lines().filter(|line| !line.starts_with(['#', '@'])).flat_map(words).count();
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_names_of_a_message_are_unique() {
+    fn field_numbers_and_names_are_unique() {
         for message in &SCHEMA.messages {
             let mut numbers: Vec<u32> = message.fields.iter().map(|field| field.number).collect();
             numbers.sort_unstable();
@@ -244,10 +244,10 @@ mod tests {
     }
 
     #[test]
-    fn no_message_is_within_itself() {
+    fn no_message_is_recursive() {
         fn depth(at: usize, above: &mut Vec<usize>) -> usize {
             let message = &SCHEMA.messages[at];
-            assert!(!above.contains(&at), "{} is within itself", message.name);
+            assert!(!above.contains(&at), "{} is recursive", message.name);
             above.push(at);
             let within = message.fields.iter().filter_map(|field| match field.of {
                 Type::Message(of) => Some(depth(of, above)),
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_message_that_stands_alone_has_no_name_in_json() {
+    fn inlined_fields_are_singular_plain_messages() {
         for field in SCHEMA.messages.iter().flat_map(|message| &message.fields).filter(|field| field.name.is_empty()) {
             assert_eq!(field.shape, Shape::One);
             assert!(matches!(field.of, Type::Message(index) if SCHEMA.messages[index].form.is_none()));

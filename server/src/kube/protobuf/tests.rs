@@ -1,4 +1,4 @@
-//! Bodies from an encoder of the tests' own, and bodies that real clients sent.
+//! Tests of the decoder, with bodies built by an independent encoder and bodies captured from kubectl.
 
 use super::*;
 use data_encoding::HEXLOWER;
@@ -48,7 +48,7 @@ fn refused(body: &[u8]) -> String {
     decode(body).unwrap_err()
 }
 
-/// What kubectl 1.37 sent for the commands beside it.
+/// Pairs of a kubectl 1.37 command and the hex-encoded request body that it sent.
 const SENT: [(&str, &str); 8] = [
     (
         "create ns alpha",
@@ -100,7 +100,7 @@ fn sent(command: &str) -> Vec<u8> {
 }
 
 #[test]
-fn what_kubectl_sends_is_the_json_that_it_would_have_sent() {
+fn decodes_captured_kubectl_bodies() {
     let service = |name: &str, spec: Value| {
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec,
                "status": {"loadBalancer": {}}})
@@ -157,7 +157,7 @@ fn what_kubectl_sends_is_the_json_that_it_would_have_sent() {
 }
 
 #[test]
-fn zeros_are_kept_only_where_they_differ_from_absent_fields() {
+fn keeps_zero_values_only_where_significant() {
     let conditions = message(2, &[number(1, 0), number(3, 1)]);
     let endpoints = message(2, &[text(1, "10.0.0.1"), conditions, text(3, ""), text(6, "n1")]);
     let slice = decoded("discovery.k8s.io/v1", "EndpointSlice", &[endpoints, text(4, "IPv4")]);
@@ -169,7 +169,7 @@ fn zeros_are_kept_only_where_they_differ_from_absent_fields() {
 }
 
 #[test]
-fn a_target_port_of_zero_is_absent() {
+fn omits_zero_target_port() {
     let port = |target: Vec<u8>| decoded("v1", "Service", &[message(2, &[message(1, &[number(3, 80), target])])]);
     let expected = |target: Value| json!({"spec": {"ports": [target]}});
     for target in [message(4, &[number(1, 0), number(2, 0), text(3, "")]), message(4, &[])] {
@@ -177,11 +177,11 @@ fn a_target_port_of_zero_is_absent() {
     }
     assert_eq!(port(message(4, &[number(1, 1), text(3, "web")])), expected(json!({"port": 80, "targetPort": "web"})));
     let wrong = message(2, &[message(1, &[message(4, &[number(1, 2)])])]);
-    assert_eq!(refused(&body("v1", "Service", &[wrong])), "in ServicePort.targetPort: no type 2 of a number or string");
+    assert_eq!(refused(&body("v1", "Service", &[wrong])), "in ServicePort.targetPort: unknown IntOrString type 2");
 }
 
 #[test]
-fn times_are_rfc_3339_and_empty_ones_absent() {
+fn decodes_times_as_rfc_3339_and_omits_empty_ones() {
     let time = |seconds: i64, nanos: u64| vec![number(1, seconds as u64), number(2, nanos)];
     let meta = |fields: &[Vec<u8>]| message(1, fields);
     let created = |fields: &[Vec<u8>]| decoded("v1", "Node", &[meta(&[message(8, fields)])]);
@@ -197,7 +197,7 @@ fn times_are_rfc_3339_and_empty_ones_absent() {
     }
     for seconds in [i64::MIN, i64::MAX, -62_167_219_201, 253_402_300_800] {
         let node = body("v1", "Node", &[meta(&[message(8, &time(seconds, 0))])]);
-        assert_eq!(refused(&node), "in ObjectMeta.creationTimestamp: a time is out of range");
+        assert_eq!(refused(&node), "in ObjectMeta.creationTimestamp: timestamp is out of range");
     }
     let renewed = |fields: &[Vec<u8>]| decoded("coordination.k8s.io/v1", "Lease", &[message(2, &[message(4, fields)])]);
     for (nanos, expected) in [(0, "000000"), (1_999, "000001"), (250_000_000, "250000"), (999_999_999, "999999")] {
@@ -208,7 +208,7 @@ fn times_are_rfc_3339_and_empty_ones_absent() {
 }
 
 #[test]
-fn quantities_maps_bytes_and_embedded_json_have_kubernetes_json_forms() {
+fn decodes_quantities_maps_bytes_and_embedded_json() {
     let capacity = |name: &str, amount: &[Vec<u8>]| message(1, &[text(1, name), message(2, amount)]);
     let status = message(3, &[capacity("cpu", &[text(1, "250m")]), capacity("pods", &[])]);
     assert_eq!(decoded("v1", "Node", &[status]), json!({"status": {"capacity": {"cpu": "250m", "pods": "0"}}}));
@@ -222,7 +222,7 @@ fn quantities_maps_bytes_and_embedded_json_have_kubernetes_json_forms() {
     let expected = json!({"metadata": {"managedFields": [{"manager": "kubectl", "fieldsV1": {"f:spec": {}}}]}});
     assert_eq!(decoded("v1", "Node", &[managed(r#"{"f:spec":{}}"#)]), expected);
     assert!(
-        refused(&body("v1", "Node", &[managed("{")])).starts_with("in ManagedFieldsEntry.fieldsV1: JSON within it")
+        refused(&body("v1", "Node", &[managed("{")])).starts_with("in ManagedFieldsEntry.fieldsV1: invalid embedded JSON")
     );
     assert!(refused(&body("v1", "Node", &[managed(&"[".repeat(5000))])).contains("recursion limit"));
 
@@ -233,7 +233,7 @@ fn quantities_maps_bytes_and_embedded_json_have_kubernetes_json_forms() {
 }
 
 #[test]
-fn inlined_messages_are_fields_of_their_holder() {
+fn flattens_inlined_messages_into_parent() {
     let handler = message(1, &[message(2, &[text(1, "/ready"), message(2, &[number(2, 8080)])])]);
     let container = message(2, &[text(1, "web"), message(11, &[handler, number(3, 5)])]);
     let volume = message(1, &[text(1, "tmp"), message(2, &[message(2, &[])])]);
@@ -247,7 +247,7 @@ fn inlined_messages_are_fields_of_their_holder() {
 }
 
 #[test]
-fn a_field_that_comes_twice_is_merged_replaced_or_appended_to() {
+fn merges_repeated_occurrences_of_a_field() {
     let meta = |fields: &[Vec<u8>]| message(1, fields);
     let twice = [meta(&[text(1, "a"), text(3, "x")]), meta(&[text(1, "b"), text(14, "f")]), meta(&[text(14, "g")])];
     let expected = json!({"metadata": {"namespace": "x", "name": "b", "finalizers": ["f", "g"]}});
@@ -257,7 +257,7 @@ fn a_field_that_comes_twice_is_merged_replaced_or_appended_to() {
 }
 
 #[test]
-fn lists_of_numbers_may_be_packed() {
+fn decodes_packed_and_unpacked_numbers() {
     let groups = |field: Vec<u8>| decoded("v1", "Pod", &[message(2, &[message(14, &[field])])]);
     let expected = json!({"spec": {"securityContext": {"supplementalGroups": [1, 300]}}});
     assert_eq!(groups([number(4, 1), number(4, 300)].concat()), expected);
@@ -265,7 +265,7 @@ fn lists_of_numbers_may_be_packed() {
 }
 
 #[test]
-fn negative_and_large_numbers_keep_their_value() {
+fn preserves_negative_and_large_numbers() {
     let options = |field, value: i64| decoded("v1", "DeleteOptions", &[number(field, value as u64)]);
     assert_eq!(options(1, i64::MIN), json!({"gracePeriodSeconds": i64::MIN}));
     assert_eq!(options(1, 0), json!({"gracePeriodSeconds": 0}));
@@ -275,7 +275,7 @@ fn negative_and_large_numbers_keep_their_value() {
 }
 
 #[test]
-fn delete_options_come_in_the_group_version_of_what_is_deleted() {
+fn accepts_delete_options_in_any_group_version() {
     for group_version in ["v1", "meta.k8s.io/v1", "discovery.k8s.io/v1"] {
         let options = [message(2, &[text(1, "u")]), text(4, "Foreground"), text(5, "All")];
         let expected = json!({"preconditions": {"uid": "u"}, "propagationPolicy": "Foreground", "dryRun": ["All"]});
@@ -284,14 +284,14 @@ fn delete_options_come_in_the_group_version_of_what_is_deleted() {
 }
 
 #[test]
-fn fields_of_unknown_number_are_skipped() {
+fn skips_unknown_fields() {
     let unknown = [number(999, 7), text(1000, "x"), [varint(1001 << 3 | 1), vec![0; 8]].concat()];
     let more = [[varint(1002 << 3 | 5), vec![0; 4]].concat(), message(1, &[text(1, "n")])];
     assert_eq!(decoded("v1", "Node", &[unknown.concat(), more.concat()]), json!({"metadata": {"name": "n"}}));
 }
 
 #[test]
-fn kinds_are_those_that_clients_send() {
+fn lists_supported_kinds() {
     let kinds: Vec<_> = kinds().collect();
     let core = ["Binding", "ConfigMap", "Endpoints", "Event", "Namespace", "Node", "Pod", "Secret", "Service"];
     assert!(kinds.starts_with(&core.map(|kind| ("v1", kind))), "{kinds:?}");
@@ -311,10 +311,10 @@ fn kinds_are_those_that_clients_send() {
 }
 
 #[test]
-fn what_is_no_body_of_a_known_kind_is_refused() {
+fn rejects_invalid_envelopes_and_unknown_kinds() {
     let envelope = |fields: &[Vec<u8>]| [MAGIC.to_vec(), fields.concat()].concat();
     let of_type = message(1, &[text(1, "v1"), text(2, "Node")]);
-    let magic = "it does not begin with the bytes of Kubernetes protobuf";
+    let magic = "missing Kubernetes protobuf magic prefix";
     for (bytes, why) in [
         (Vec::new(), magic),
         (b"{}".to_vec(), magic),
@@ -324,9 +324,9 @@ fn what_is_no_body_of_a_known_kind_is_refused() {
         (body("v2", "Node", &[]), r#"no kind "Node" is registered for version "v2""#),
         (body("v1", "NodeSpec", &[]), r#"no kind "NodeSpec" is registered for version "v1""#),
         (body("", "time", &[]), "Object 'apiVersion' is missing"),
-        (envelope(&[of_type.clone(), text(3, "gzip")]), "its content has an encoding"),
-        (envelope(&[of_type.clone(), text(4, "application/json")]), "its content is not protobuf"),
-        (envelope(&[of_type, number(2, 1)]), "field 2 of its envelope has the wrong wire type"),
+        (envelope(&[of_type.clone(), text(3, "gzip")]), "content encodings are not supported"),
+        (envelope(&[of_type.clone(), text(4, "application/json")]), "the envelope's content type is not protobuf"),
+        (envelope(&[of_type, number(2, 1)]), "envelope field 2 has the wrong wire type"),
         (envelope(&[message(1, &[bytes(2, &[255])])]), "a string is not UTF-8"),
         (vec![0; BODY + 1], "more than 3145728 bytes"),
     ] {
@@ -335,16 +335,16 @@ fn what_is_no_body_of_a_known_kind_is_refused() {
 }
 
 #[test]
-fn wrong_wire_types_cut_and_huge_lengths_are_refused() {
+fn rejects_malformed_wire_data() {
     let cases: [(Vec<u8>, &str); 9] = [
         (number(1, 1), "in Node.metadata: wrong wire type"),
         (message(1, &[number(1, 1)]), "in ObjectMeta.name: wrong wire type"),
         (message(1, &[text(7, "x")]), "in ObjectMeta.generation: wrong wire type"),
         (message(1, &[number(11, 1)]), "in ObjectMeta.labels: wrong wire type"),
         (message(1, &[bytes(1, &[255])]), "in ObjectMeta.name: a string is not UTF-8"),
-        (message(1, &[vec![10, 5, b'x']]), "in Node.metadata: it is cut short"),
-        ([varint(9 << 3 | 2), varint(u64::MAX)].concat(), "it is cut short"),
-        (vec![8, 255, 255, 255, 255, 255, 255, 255, 255, 255, 2], "a number has more than 64 bits"),
+        (message(1, &[vec![10, 5, b'x']]), "in Node.metadata: unexpected end of input"),
+        ([varint(9 << 3 | 2), varint(u64::MAX)].concat(), "unexpected end of input"),
+        (vec![8, 255, 255, 255, 255, 255, 255, 255, 255, 255, 2], "varint overflows 64 bits"),
         (vec![11], "illegal wire type 3"),
     ];
     for (fields, why) in cases {
@@ -354,7 +354,7 @@ fn wrong_wire_types_cut_and_huge_lengths_are_refused() {
 }
 
 #[test]
-fn a_body_of_too_many_values_is_refused() {
+fn rejects_too_many_values() {
     let containers = |count: usize| body("v1", "Pod", &[message(2, &[[18, 0].repeat(count)])]);
     assert!(decode(&containers(VALUES - 1)).is_ok());
     assert_eq!(refused(&containers(VALUES)), "in PodSpec.containers: more than 500000 values");
@@ -362,7 +362,7 @@ fn a_body_of_too_many_values_is_refused() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_decoded_or_refused(kind in 0usize..24, raw in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_bytes_never_panic(kind in 0usize..24, raw in proptest::collection::vec(any::<u8>(), 0..300)) {
         let (group_version, kind) = kinds().nth(kind).unwrap();
         if let Ok(value) = decode(&body(group_version, kind, std::slice::from_ref(&raw))) {
             prop_assert_eq!(&value["kind"], kind);
@@ -371,24 +371,25 @@ proptest! {
     }
 
     #[test]
-    fn mutated_bodies_are_decoded_or_refused(
-        of in 0usize..SENT.len(),
+    fn mutated_bodies_never_panic(
+        sample in 0usize..SENT.len(),
         changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..6),
     ) {
-        let mut bytes = sent(SENT[of].0);
-        for (at, byte) in changes {
-            let at = at.index(bytes.len());
-            bytes[at] = byte;
+        let mut bytes = sent(SENT[sample].0);
+        for (position, byte) in changes {
+            let index = position.index(bytes.len());
+            bytes[index] = byte;
         }
         let _ = decode(&bytes);
     }
 
     #[test]
-    fn a_body_that_is_cut_short_is_never_taken_for_more(of in 0usize..SENT.len(), at in any::<prop::sample::Index>()) {
-        let bytes = sent(SENT[of].0);
+    fn truncated_body_never_decodes_partially(sample in 0usize..SENT.len(), cut in any::<prop::sample::Index>()) {
+        let bytes = sent(SENT[sample].0);
         let whole = decode(&bytes).unwrap();
-        let kept = at.index(bytes.len());
-        // After the object only two empty fields of the envelope come; within it, a cut shows.
+        let kept = cut.index(bytes.len());
+        // Only two empty envelope fields follow the object, so cutting them loses nothing. A cut inside the object is
+        // an error.
         match decode(&bytes[..kept]) {
             Ok(value) if kept + 4 >= bytes.len() => prop_assert_eq!(value, whole),
             Ok(value) => prop_assert_eq!(value.as_object().map(serde_json::Map::len), Some(2)),
@@ -397,7 +398,7 @@ proptest! {
     }
 
     #[test]
-    fn labels_and_ports_come_out_as_they_went_in(
+    fn labels_and_ports_round_trip(
         labels in proptest::collection::btree_map("[a-z]{1,8}", ".{0,12}", 0..6),
         ports in proptest::collection::vec((1i32.., 0i32..), 0..6),
     ) {
@@ -408,9 +409,9 @@ proptest! {
         let service = decoded("v1", "Service", &[meta, spec]);
         let got = service["metadata"]["labels"].as_object().cloned().unwrap_or_default();
         prop_assert_eq!(Value::Object(got), json!(labels));
-        let shown = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
-        let shown = shown.iter().map(|port| (port["port"].as_i64(), port.get("nodePort").and_then(Value::as_i64)));
-        let some = |number: i32| (number != 0).then_some(i64::from(number));
-        prop_assert!(shown.eq(ports.iter().map(|(port, node)| (some(*port), some(*node)))));
+        let decoded_ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
+        let actual = decoded_ports.iter().map(|port| (port["port"].as_i64(), port.get("nodePort").and_then(Value::as_i64)));
+        let nonzero = |number: i32| (number != 0).then_some(i64::from(number));
+        prop_assert!(actual.eq(ports.iter().map(|(port, node)| (nonzero(*port), nonzero(*node)))));
     }
 }

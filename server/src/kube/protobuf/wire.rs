@@ -1,24 +1,26 @@
-//! Protobuf's wire format: fields, one after another. Never reads past its bytes; never takes more work than there are bytes.
-//! Groups (wire types 3 and 4), which Kubernetes never had, are errors.
+//! A reader for the protobuf wire format.
+//!
+//! It never reads past the end of its input, and its work is linear in the input size. Groups (wire types 3 and 4) are
+//! rejected because Kubernetes does not use them.
 
-/// What a field holds.
+/// The value of a field, as encoded on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Read<'a> {
     /// A varint.
     Number(u64),
-    /// A length and that many bytes.
+    /// A length-delimited value.
     Bytes(&'a [u8]),
-    /// Four or eight bytes: none of our messages has such a field, so that they can only be skipped.
+    /// A 32-bit or 64-bit value. No supported message has such a field, so the content is discarded.
     Fixed,
 }
 
-/// What is left to read.
+/// Reads the fields of one message in order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Wire<'a> {
     rest: &'a [u8],
 }
 
-const CUT: &str = "it is cut short";
+const CUT: &str = "unexpected end of input";
 
 impl<'a> Wire<'a> {
     pub(super) fn new(rest: &'a [u8]) -> Self {
@@ -29,7 +31,7 @@ impl<'a> Wire<'a> {
         self.rest.is_empty()
     }
 
-    /// The number of the next field, and what it holds; `None` at the end.
+    /// Reads the next field's number and value. Returns `None` at the end of the input.
     pub(super) fn next(&mut self) -> Result<Option<(u32, Read<'a>)>, String> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -50,7 +52,7 @@ impl<'a> Wire<'a> {
         Ok(Some((number, read)))
     }
 
-    /// A number of seven bits a byte, the lowest first.
+    /// Reads a varint: seven bits per byte, least significant first.
     pub(super) fn varint(&mut self) -> Result<u64, String> {
         let mut number = 0u64;
         for shift in (0..64).step_by(7) {
@@ -64,7 +66,7 @@ impl<'a> Wire<'a> {
                 return Ok(number);
             }
         }
-        Err("a number has more than 64 bits".to_owned())
+        Err("varint overflows 64 bits".to_owned())
     }
 
     fn take(&mut self, length: usize) -> Result<&'a [u8], String> {

@@ -1,9 +1,9 @@
-//! The first apply, also after one without `--server-side`.
+//! Tests of the first server-side apply to an object, including migration from client-side apply.
 
 use super::*;
 
 #[test]
-fn the_first_apply_to_an_unmanaged_object_finds_everything_owned() {
+fn first_apply_assigns_existing_fields_to_before_first_apply() {
     let live = service(json!({"metadata": {"uid": "u"}, "data": {"a": "1"}, "status": {"conditions": []}}));
     let text = message(applied(Some(&live), &service(json!({"data": {"a": "2"}})), &by("me")));
     assert_eq!(text, "Apply failed with 1 conflict: conflict with \"before-first-apply\" using v1: .data.a");
@@ -17,14 +17,14 @@ fn the_first_apply_to_an_unmanaged_object_finds_everything_owned() {
 }
 
 #[test]
-fn managers_that_cannot_be_read_count_as_none() {
+fn invalid_managed_fields_are_treated_as_empty() {
     let mut live = service(json!({"data": {"a": "1"}}));
     live["metadata"]["managedFields"] = json!([{"operation": 3}]);
     let object = ok(Some(&live), service(json!({"data": {"b": "2"}})), &by("me"));
     assert_eq!(managers(&object).len(), 2);
 }
 
-/// An object as `kubectl apply` without `--server-side` makes it.
+/// Returns an object as created by client-side `kubectl apply`.
 fn client_side(data: Value) -> Value {
     let config = service(json!({"data": data, "metadata": {"annotations": {}}}));
     let mut new = config.clone();
@@ -33,7 +33,7 @@ fn client_side(data: Value) -> Value {
 }
 
 #[test]
-fn kubectl_takes_over_what_client_side_apply_owned() {
+fn kubectl_takes_over_client_side_apply_fields() {
     let live = client_side(json!({"a": "1"}));
     let config = service(json!({"data": {"a": "<2>"}}));
     let object = ok(Some(&live), config.clone(), &by("kubectl"));
@@ -47,7 +47,7 @@ fn kubectl_takes_over_what_client_side_apply_owned() {
 }
 
 #[test]
-fn kubectl_still_conflicts_over_what_changed_since_client_side_apply() {
+fn kubectl_conflicts_on_fields_changed_since_client_side_apply() {
     let live = client_side(json!({"a": "1", "b": "1"}));
     let mut new = live.clone();
     new["data"]["b"] = json!("scaled");

@@ -1,9 +1,9 @@
-//! Conflicts: the cases of Kubernetes' documentation.
+//! Tests of the conflict scenarios in Kubernetes' server-side apply documentation.
 
 use super::*;
 
 #[test]
-fn an_update_takes_the_fields_that_it_changes() {
+fn update_takes_ownership_of_changed_fields() {
     let object = owned_by_update();
     let want = [
         ("kubectl Apply".to_owned(), json!({"f:metadata": {"f:labels": {"f:l": {}}}})),
@@ -15,7 +15,7 @@ fn an_update_takes_the_fields_that_it_changes() {
 }
 
 #[test]
-fn applying_another_value_conflicts_and_tells_with_whom() {
+fn conflict_names_the_owning_manager() {
     let object = owned_by_update();
     let config = service(json!({"data": {"key": "b"}}));
     let refused = applied(Some(&object), &config, &by("me")).unwrap_err();
@@ -29,7 +29,7 @@ fn applying_another_value_conflicts_and_tells_with_whom() {
 }
 
 #[test]
-fn several_conflicts_are_told_by_manager() {
+fn multiple_conflicts_are_grouped_by_manager() {
     let spec = json!({"spec": {"type": "A", "clusterIP": "x", "ports": [{"port": 80, "targetPort": "a"}]}});
     let object = ok(None, service(spec), &by("one"));
     let lb = By { subresource: "status", ..by("lb") };
@@ -44,7 +44,7 @@ fn several_conflicts_are_told_by_manager() {
 }
 
 #[test]
-fn forcing_overwrites_and_becomes_the_only_manager() {
+fn force_overwrites_and_takes_sole_ownership() {
     let object = owned_by_update();
     let object = ok(Some(&object), service(json!({"data": {"key": "b"}})), &By { force: true, ..by("me") });
     assert_eq!(object["data"]["key"], "b");
@@ -53,7 +53,7 @@ fn forcing_overwrites_and_becomes_the_only_manager() {
 }
 
 #[test]
-fn giving_up_a_field_leaves_its_value_to_the_other_manager() {
+fn released_field_stays_with_other_manager() {
     let one = ok(None, service(json!({"data": {"key": "a", "own": "1"}})), &by("one"));
     let two = ok(Some(&one), service(json!({"data": {"key": "a"}})), &by("two"));
     let object = ok(Some(&two), service(json!({})), &by("one"));
@@ -62,7 +62,7 @@ fn giving_up_a_field_leaves_its_value_to_the_other_manager() {
 }
 
 #[test]
-fn a_field_that_an_updater_also_owns_stays() {
+fn released_field_stays_if_owned_by_update() {
     let object = updated(None, service(json!({"data": {"key": "a"}})), &by("creator"));
     let object = ok(Some(&object), service(json!({"data": {"key": "a"}})), &by("me"));
     let object = ok(Some(&object), service(json!({})), &by("me"));
@@ -70,7 +70,7 @@ fn a_field_that_an_updater_also_owns_stays() {
 }
 
 #[test]
-fn applying_the_same_value_shares_it_and_then_either_conflicts() {
+fn applying_same_value_shares_ownership() {
     let one = ok(None, service(json!({"data": {"key": "a"}})), &by("one"));
     let two = ok(Some(&one), service(json!({"data": {"key": "a"}})), &By { now: T2, ..by("two") });
     assert_eq!(without_managers(&one), without_managers(&two));
@@ -83,7 +83,7 @@ fn applying_the_same_value_shares_it_and_then_either_conflicts() {
 }
 
 #[test]
-fn handing_over_a_field_leaves_no_trace_of_the_first_manager_once_it_changes() {
+fn ownership_transfer_drops_temporary_manager() {
     let object = ok(None, service(json!({"spec": {"type": "A"}, "data": {"k": "v"}})), &by("user"));
     let object = ok(Some(&object), service(json!({"spec": {"type": "A"}})), &by("handover"));
     let object = ok(Some(&object), service(json!({"data": {"k": "v"}})), &by("user"));
@@ -96,7 +96,7 @@ fn handing_over_a_field_leaves_no_trace_of_the_first_manager_once_it_changes() {
 }
 
 #[test]
-fn a_bare_configuration_changes_nothing() {
+fn empty_configuration_changes_nothing() {
     let object = owned_by_update();
     assert_eq!(ok(Some(&object), service(json!({})), &by("nobody")), object);
 }

@@ -1,8 +1,8 @@
-//! Laws, for arbitrary configurations.
+//! Property tests over arbitrary configurations.
 
 use super::*;
 
-/// A valid configuration: labels, data, finalizers, ports, and whole values.
+/// Generates a valid configuration with labels, data, finalizers, ports and atomic values.
 fn config() -> impl Strategy<Value = Value> {
     let words = || prop::sample::select(vec!["a", "b", "c"]);
     let map = move |least: usize| prop::collection::btree_map(words(), prop::sample::select(vec!["1", "2"]), least..4);
@@ -31,7 +31,7 @@ fn config() -> impl Strategy<Value = Value> {
             if let Some(kind) = kind {
                 spec["type"] = json!(kind);
             }
-            // An empty map merges into what is there; tables have its cases.
+            // Omit empty maps: they merge into the existing value, which the table tests cover.
             let mut all = service(json!({"metadata": {"finalizers": finalizers}}));
             let maps = [("/metadata", "labels", json!(labels)), ("", "data", json!(data)), ("", "spec", spec)];
             for (at, name, map) in maps.into_iter().filter(|(_, _, map)| *map != json!({})) {
@@ -89,7 +89,7 @@ fn json_value() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Arbitrary JSON with the outline of an object, so that walks get below its root.
+/// Generates arbitrary JSON, sometimes shaped like a Service so that traversal gets past the root.
 fn anything() -> impl Strategy<Value = Value> {
     let v = json_value;
     let outline = (v(), v(), v(), v(), v()).prop_map(|(meta, labels, spec, ports, managed)| {
@@ -127,7 +127,7 @@ fn set() -> impl Strategy<Value = Set> {
     })
 }
 
-/// The values at the leaves that a configuration owns.
+/// Returns the value at `path` in `object`.
 fn leaf_of(object: &Value, path: &Path) -> Option<Value> {
     path.0.iter().try_fold(object.clone(), |value, step| match step {
         Step::Field(name) => value.get(name).cloned(),
@@ -152,14 +152,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn fields_v1_is_read_back_as_it_was_written(set in set()) {
+    fn fields_v1_round_trips(set in set()) {
         let text = set.to_json().to_string();
         let read: Value = serde_json::from_str(&text).unwrap();
         prop_assert_eq!(Set::from_json(&read).unwrap(), set);
     }
 
     #[test]
-    fn sets_obey_their_algebra(a in set(), b in set()) {
+    fn set_operations_are_consistent(a in set(), b in set()) {
         let (union, both) = (a.union(&b), a.intersection(&b));
         prop_assert_eq!(&union, &b.union(&a));
         prop_assert_eq!(a.difference(&b).union(&both), a.clone());
@@ -171,7 +171,7 @@ proptest! {
     }
 
     #[test]
-    fn applying_twice_changes_nothing(live in config(), config in config(), force in any::<bool>(), made in any::<bool>()) {
+    fn apply_is_idempotent(live in config(), config in config(), force in any::<bool>(), made in any::<bool>()) {
         let live = made.then(|| updated(None, live, &by("other")));
         if let Ok(once) = applied(live.as_ref(), &config, &By { force, ..by("me") }) {
             prop_assert_eq!(applied(Some(&once), &config, &By { now: T2, force: false, ..by("me") }).unwrap(), once);
@@ -179,7 +179,7 @@ proptest! {
     }
 
     #[test]
-    fn what_was_applied_is_there(live in config(), config in config()) {
+    fn applied_values_are_present(live in config(), config in config()) {
         let live = updated(None, live, &by("other"));
         let object = ok(Some(&live), config.clone(), &By { force: true, ..by("me") });
         for path in owns(&config).leaves().paths() {
@@ -188,26 +188,26 @@ proptest! {
     }
 
     #[test]
-    fn conflicts_are_exactly_the_owned_leaves_whose_values_differ(first in config(), second in config()) {
+    fn conflicts_are_exactly_shared_leaves_that_differ(first in config(), second in config()) {
         let object = ok(None, first.clone(), &by("one"));
         let shared = owns(&first).intersection(&owns(&second)).leaves();
         let differs = |path: &&Path| leaf_of(&first, path) != leaf_of(&second, path);
-        let mut want: Vec<String> = shared.paths().iter().filter(differs).map(ToString::to_string).collect();
-        want.sort();
-        let got = match applied(Some(&object), &second, &by("two")) {
+        let mut expected: Vec<String> = shared.paths().iter().filter(differs).map(ToString::to_string).collect();
+        expected.sort();
+        let actual = match applied(Some(&object), &second, &by("two")) {
             Ok(_) => Vec::new(),
-            Err(Refused::Conflicts(all)) => {
-                let mut all: Vec<String> = all.0.iter().map(|one| one.path.to_string()).collect();
-                all.sort();
-                all
+            Err(Refused::Conflicts(conflicts)) => {
+                let mut paths: Vec<String> = conflicts.0.iter().map(|conflict| conflict.path.to_string()).collect();
+                paths.sort();
+                paths
             }
             Err(other) => return Err(TestCaseError::fail(other.to_string())),
         };
-        prop_assert_eq!(got, want);
+        prop_assert_eq!(actual, expected);
     }
 
     #[test]
-    fn a_field_no_longer_applied_goes_unless_another_owns_it(mine in config(), next in config(), theirs in config()) {
+    fn released_field_is_removed_unless_co_owned(mine in config(), next in config(), theirs in config()) {
         let force = |manager| By { force: true, ..by(manager) };
         let live = ok(None, mine.clone(), &by("me"));
         let live = ok(Some(&live), theirs.clone(), &force("them"));
@@ -219,34 +219,34 @@ proptest! {
     }
 
     #[test]
-    fn what_two_apply_apart_is_there_and_each_owns_its_own(labels in config(), data in config()) {
+    fn disjoint_applies_keep_separate_ownership(labels in config(), data in config()) {
         let a = service(json!({"metadata": {"labels": labels["metadata"]["labels"]}}));
         let b = service(json!({"data": data["data"], "spec": data["spec"]}));
-        let one = ok(None, a.clone(), &by("a"));
-        let object = ok(Some(&one), b.clone(), &by("b"));
+        let first = ok(None, a.clone(), &by("a"));
+        let object = ok(Some(&first), b.clone(), &by("b"));
         prop_assert_eq!(&object["metadata"]["labels"], &a["metadata"]["labels"]);
         prop_assert_eq!(&object["data"], &b["data"]);
         prop_assert_eq!(&object["spec"], &b["spec"]);
-        prop_assert_eq!(fields(&object, "a Apply"), fields(&one, "a Apply"));
+        prop_assert_eq!(fields(&object, "a Apply"), fields(&first, "a Apply"));
         prop_assert_eq!(fields(&object, "b Apply"), fields(&ok(None, b, &by("b")), "b Apply"));
     }
 
     #[test]
-    fn an_update_owns_what_it_changes_and_the_object_is_as_written(live in config(), new in config()) {
+    fn update_preserves_object_and_owns_changed_fields(live in config(), new in config()) {
         let mut live = live;
         live["data"]["own"] = json!("so that the object has a manager");
         let live = ok(None, live, &by("a"));
         let object = updated(Some(&live), new.clone(), &by("u"));
         prop_assert_eq!(without_managers(&object), new.clone());
-        let all = managers(&object).iter().fold(Set::default(), |all, (_, one)| all.union(&Set::from_json(one).unwrap()));
+        let owned = managers(&object).iter().fold(Set::default(), |union, (_, json)| union.union(&Set::from_json(json).unwrap()));
         for path in owns(&new).leaves().paths().iter().filter(|path| path.0.len() > 1) {
             let is_system = [".metadata.name", ".metadata.namespace"].contains(&path.to_string().as_str());
-            prop_assert!(is_system || all.has(&path.0), "{} in {}", path, object);
+            prop_assert!(is_system || owned.has(&path.0), "{} in {}", path, object);
         }
     }
 
     #[test]
-    fn nothing_panics_on_arbitrary_json(live in anything(), other in anything(), force in any::<bool>(), kubectl in any::<bool>()) {
+    fn arbitrary_json_never_panics(live in anything(), other in anything(), force in any::<bool>(), kubectl in any::<bool>()) {
         let by = By { force, ..by(if kubectl { "kubectl" } else { "me" }) };
         if let Ok(object) = applied(Some(&live), &other, &by) {
             prop_assert!(Managers::of(&object).is_ok());
@@ -259,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn managers_are_read_back_as_they_were_written(sets in prop::collection::vec((set(), any::<bool>(), 0..3_u8), 0..6)) {
+    fn managed_fields_round_trip(sets in prop::collection::vec((set(), any::<bool>(), 0..3_u8), 0..6)) {
         let entries = sets.into_iter().enumerate().map(|(n, (fields, is_apply, second))| Entry {
             manager: format!("m{n}"),
             operation: if is_apply { Operation::Apply } else { Operation::Update },

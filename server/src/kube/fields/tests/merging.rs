@@ -1,14 +1,14 @@
-//! What becomes of the live object.
+//! Tests of how an apply changes the live object.
 
 use super::*;
 
 #[test]
-fn values_merge_by_their_list_and_map_types() {
+fn merges_by_list_and_map_type() {
     let cases = [
         ("granular map", "/metadata/labels", json!({"a": "1"}), json!({"b": "2"}), json!({"a": "1", "b": "2"})),
         ("set", "/metadata/finalizers", json!(["a", "b"]), json!(["c", "b"]), json!(["a", "c", "b"])),
         (
-            "set keeps live order around the shared",
+            "set keeps live order around shared items",
             "/metadata/finalizers",
             json!(["a", "b", "c"]),
             json!(["c", "a"]),
@@ -62,7 +62,7 @@ fn atomic_values_are_replaced_and_conflict_as_a_whole() {
 }
 
 #[test]
-fn an_item_that_is_no_longer_applied_goes_with_what_was_defaulted_below_it() {
+fn released_item_is_removed_with_its_defaulted_fields() {
     let config = |ports: Value| service(json!({"spec": {"ports": ports}}));
     let mut live = ok(None, config(json!([{"port": 80}, {"port": 81}])), &by("me"));
     live["spec"]["ports"][1]["nodePort"] = json!(30000);
@@ -71,7 +71,7 @@ fn an_item_that_is_no_longer_applied_goes_with_what_was_defaulted_below_it() {
 }
 
 #[test]
-fn an_item_that_another_manager_applies_loses_only_what_was_the_firsts() {
+fn shared_item_loses_only_released_fields() {
     let config = |port: Value| service(json!({"spec": {"ports": [port]}}));
     let live = ok(None, config(json!({"port": 80, "name": "a"})), &by("one"));
     let live = ok(Some(&live), config(json!({"port": 80, "targetPort": "x"})), &by("two"));
@@ -80,7 +80,7 @@ fn an_item_that_another_manager_applies_loses_only_what_was_the_firsts() {
 }
 
 #[test]
-fn a_null_owns_the_field_and_takes_its_value() {
+fn null_clears_value_and_keeps_ownership() {
     let live = ok(None, service(json!({"spec": {"type": "A", "clusterIP": "x"}})), &by("me"));
     let config = service(json!({"metadata": {"creationTimestamp": null}, "spec": {"type": null, "clusterIP": "x"}}));
     let object = ok(Some(&live), config.clone(), &by("me"));
@@ -90,7 +90,7 @@ fn a_null_owns_the_field_and_takes_its_value() {
 }
 
 #[test]
-fn a_null_key_of_an_item_is_an_absent_one() {
+fn null_list_key_is_treated_as_absent() {
     let config = |protocol: Value| {
         let mut port = json!({"port": 80, "targetPort": "x"});
         port["protocol"] = protocol;
@@ -105,7 +105,7 @@ fn a_null_key_of_an_item_is_an_absent_one() {
 }
 
 #[test]
-fn a_null_metadata_is_an_absent_one() {
+fn null_metadata_is_treated_as_absent() {
     let first = ok(None, service(json!({"metadata": {"labels": {"l": "test"}}})), &by("me"));
     for config in [
         json!({"apiVersion": "v1", "metadata": null, "data": {"key": "a"}}),
@@ -117,7 +117,7 @@ fn a_null_metadata_is_an_absent_one() {
 }
 
 #[test]
-fn what_the_server_sets_is_kept_and_never_owned() {
+fn server_set_metadata_is_preserved_and_unowned() {
     let mut live = ok(None, service(json!({"metadata": {"labels": {"a": "1"}}})), &by("me"));
     let set = [
         ("uid", json!("u")),
@@ -137,7 +137,7 @@ fn what_the_server_sets_is_kept_and_never_owned() {
 }
 
 #[test]
-fn a_struct_goes_with_its_last_owner_and_stays_for_another() {
+fn struct_is_removed_with_its_last_owner() {
     let config = |spec: Value| service(json!({"spec": spec}));
     let affinity = json!({"type": "A", "sessionAffinityConfig": {"clientIP": {"timeoutSeconds": 1}}});
     let live = ok(None, config(affinity), &by("me"));
@@ -152,7 +152,7 @@ fn a_struct_goes_with_its_last_owner_and_stays_for_another() {
 }
 
 #[test]
-fn items_that_the_live_object_has_twice_are_owned_once_and_replaced_by_force() {
+fn duplicate_live_items_are_owned_once_and_replaced_by_force() {
     let ports = |ports: Value| service(json!({"spec": {"ports": ports}}));
     let (a, a2, b) =
         (json!({"port": 1, "name": "x"}), json!({"port": 1, "name": "y"}), json!({"port": 2, "name": "z"}));

@@ -1,4 +1,4 @@
-//! Field management: Kubernetes' documented cases as tables, the laws as properties. The schema is a Service's in small.
+//! Tests of field management against a reduced Service schema: Kubernetes' documented cases, and property tests.
 
 use std::sync::LazyLock;
 
@@ -98,7 +98,7 @@ fn updated(live: Option<&Value>, new: Value, by: &By<'_>) -> Value {
     update(live, &new, place(), by)
 }
 
-/// "manager operation subresource" and `fieldsV1` of each entry.
+/// Returns the label `manager operation subresource` and the `fieldsV1` of each `managedFields` entry.
 fn managers(object: &Value) -> Vec<(String, Value)> {
     let all = object["metadata"]["managedFields"].as_array().cloned().unwrap_or_default();
     let one = |entry: &Value| {
@@ -123,6 +123,7 @@ fn message(refused: Result<Value, Refused>) -> String {
     refused.unwrap_err().to_string()
 }
 
+/// Returns an object that `kubectl` applied and whose `data.key` a controller then changed with an update.
 fn owned_by_update() -> Value {
     let base = ok(None, service(json!({"metadata": {"labels": {"l": "test"}}, "data": {"key": "a"}})), &by("kubectl"));
     let mut new = base.clone();

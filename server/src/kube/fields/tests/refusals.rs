@@ -1,9 +1,9 @@
-//! What is refused, in Kubernetes' words.
+//! Tests of rejected configurations and manager names.
 
 use super::*;
 
 #[test]
-fn faults_of_a_configuration_are_told_in_kubernetes_words() {
+fn schema_errors_match_kubernetes_messages() {
     let prefix = "failed to create typed patch object (default/web; /v1, Kind=Service): ";
     let keys = r#"associative list with keys"#;
     let cases = [
@@ -42,7 +42,7 @@ fn faults_of_a_configuration_are_told_in_kubernetes_words() {
 }
 
 #[test]
-fn a_configuration_with_managers_or_too_deep_is_a_bad_request() {
+fn malformed_configuration_is_bad_request() {
     let config = service(json!({"metadata": {"managedFields": [{}]}}));
     assert_eq!(
         applied(None, &config, &by("me")),
@@ -59,7 +59,7 @@ fn a_configuration_with_managers_or_too_deep_is_a_bad_request() {
 }
 
 #[test]
-fn the_names_of_managers_are_bounded_and_printable() {
+fn manager_names_are_length_limited_and_printable() {
     assert_eq!(check_manager(&"a".repeat(128)), Ok(()));
     assert_eq!(check_manager(&"a".repeat(129)), Err(Invalid::too_long("fieldManager", 128)));
     assert!(check_manager("a\nb").unwrap_err().message.ends_with("invalid character U+000A (at position 1)"));

@@ -1,9 +1,9 @@
-//! Who owns what after updates.
+//! Tests of field ownership after writes other than apply.
 
 use super::*;
 
 #[test]
-fn who_creates_an_object_owns_it_as_kubectl_create_does() {
+fn creator_owns_all_fields() {
     let new = service(json!({"metadata": {"labels": {"app": "web"}, "uid": "u", "resourceVersion": "1"},
         "spec": {"ports": [{"port": 80, "protocol": "TCP"}], "selector": {"app": "web"}, "type": "ClusterIP"},
         "status": {"loadBalancer": {}}}));
@@ -21,7 +21,7 @@ fn who_creates_an_object_owns_it_as_kubectl_create_does() {
 }
 
 #[test]
-fn a_status_update_is_an_entry_of_its_own_and_structs_are_always_there() {
+fn status_update_gets_separate_entry() {
     let object = updated(None, service(json!({"spec": {"type": "A"}})), &by("me"));
     let mut new = object.clone();
     new["status"] = json!({"loadBalancer": {"ingress": [{"ip": "1.2.3.4"}]}});
@@ -34,7 +34,7 @@ fn a_status_update_is_an_entry_of_its_own_and_structs_are_always_there() {
 }
 
 #[test]
-fn removed_fields_leave_all_sets_and_an_unchanged_write_changes_no_time() {
+fn removed_fields_lose_owners_and_timestamps_stay() {
     let object = ok(None, service(json!({"data": {"a": "1", "b": "2"}})), &by("one"));
     let object = ok(Some(&object), service(json!({"data": {"b": "2"}})), &by("two"));
     assert_eq!(updated(Some(&object), object.clone(), &By { now: T2, ..by("put") }), object);
@@ -46,7 +46,7 @@ fn removed_fields_leave_all_sets_and_an_unchanged_write_changes_no_time() {
 }
 
 #[test]
-fn managers_are_reset_by_an_empty_list_or_entry() {
+fn empty_list_or_entry_clears_managed_fields() {
     let object = owned_by_update();
     for reset in [json!([]), json!([{}])] {
         let mut new = object.clone();
@@ -61,7 +61,7 @@ fn managers_are_reset_by_an_empty_list_or_entry() {
 }
 
 #[test]
-fn managers_that_a_client_leaves_out_or_breaks_are_kept_and_others_taken() {
+fn client_managed_fields_are_used_only_if_valid() {
     let object = owned_by_update();
     for given in [json!(null), json!(3), json!([{"manager": "x"}]), json!([{}, {}])] {
         let mut new = object.clone();
@@ -74,7 +74,7 @@ fn managers_that_a_client_leaves_out_or_breaks_are_kept_and_others_taken() {
 }
 
 #[test]
-fn entries_that_are_broken_are_refused() {
+fn rejects_invalid_entries() {
     let good = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
         "time": "2026-01-01T01:00:01.5+01:00", "fieldsV1": {"f:a": {}}});
     assert_eq!(Entry::from_json(&good).unwrap().time.as_deref(), Some("2026-01-01T00:00:01Z"));
@@ -95,7 +95,7 @@ fn entries_that_are_broken_are_refused() {
 }
 
 #[test]
-fn entries_are_in_kubernetes_order() {
+fn entries_sort_in_kubernetes_order() {
     let entry = |operation: &str, time: &str, manager: &str, version: &str| {
         let mut one = json!({"manager": manager, "operation": operation, "apiVersion": version, "fieldsType": "FieldsV1",
             "fieldsV1": {"f:a": {}}});
@@ -120,7 +120,7 @@ fn entries_are_in_kubernetes_order() {
 }
 
 #[test]
-fn at_most_ten_updates_are_kept_and_the_oldest_become_one() {
+fn merges_oldest_updates_beyond_limit() {
     let mut object = updated(None, service(json!({"data": {"k0": "v"}})), &by("m0"));
     let mut seen = 1;
     for n in 1..15 {

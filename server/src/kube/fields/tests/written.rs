@@ -1,9 +1,9 @@
-//! How fields are written, and what a configuration owns.
+//! Tests of the `FieldsV1` encoding and of the fields that a configuration owns.
 
 use super::*;
 
 #[test]
-fn fields_v1_is_written_as_kubernetes_writes_it() {
+fn fields_v1_matches_kubernetes_encoding() {
     let flat = r#"{"f:aaa":{},"f:aab":{},"k:{\"name\":\"first\"}":{},"k:{\"port\":443,\"protocol\":\"tcp\"}":{},"v:1":{},"v:\"aa\"":{},"v:true":{},"i:1":{},"i:2":{}}"#;
     let deep = r#"{"f:aaa":{"k:{\"name\":\"second\"}":{"v:3":{"f:aab":{}}},"v:3":{}},"f:labels":{".":{},"f:app":{}}}"#;
     for text in [flat, deep] {
@@ -13,13 +13,13 @@ fn fields_v1_is_written_as_kubernetes_writes_it() {
 }
 
 #[test]
-fn keys_of_another_order_are_the_same_step() {
+fn list_keys_are_normalized() {
     let set = Set::from_json(&json!({"k:{\"protocol\":\"TCP\", \"port\":80.0}": {}})).unwrap();
     assert_eq!(set.to_json(), json!({"k:{\"port\":80,\"protocol\":\"TCP\"}": {}}));
 }
 
 #[test]
-fn steps_of_a_later_version_are_left_out_and_broken_ones_refused() {
+fn skips_unknown_and_rejects_malformed_path_elements() {
     let set = Set::from_json(&json!({"f:aaa": {}, "r:aab": {}})).unwrap();
     assert_eq!(set.to_json(), json!({"f:aaa": {}}));
     for bad in ["", "f", "ab", "ff:a", "ü:", "k:", "k:3", "k:{\"a\":[]}", "v:{}", "v:", "i:x", "i:99999999999999999999"]
@@ -32,14 +32,14 @@ fn steps_of_a_later_version_are_left_out_and_broken_ones_refused() {
 }
 
 #[test]
-fn fields_v1_that_nests_too_deeply_is_refused() {
+fn rejects_too_deeply_nested_fields_v1() {
     let nest = |depth: usize| (0..depth).fold(json!({}), |inner, _| json!({"f:a": inner}));
     assert!(Set::from_json(&nest(MAX_DEPTH - 1)).is_ok());
     assert!(Set::from_json(&nest(MAX_DEPTH)).is_err());
 }
 
 #[test]
-fn paths_are_written_as_in_errors() {
+fn paths_display_as_in_kubernetes_errors() {
     let set = json!({"f:spec": {"f:ports": {"k:{\"port\":80,\"protocol\":\"TCP\"}": {"f:targetPort": {}}}},
         "f:finalizers": {"v:\"x\"": {}}, "f:list": {"i:2": {}}, "f:n": {"v:2": {}}});
     let paths: Vec<String> = Set::from_json(&set).unwrap().paths().iter().map(ToString::to_string).collect();
@@ -48,13 +48,13 @@ fn paths_are_written_as_in_errors() {
 }
 
 #[test]
-fn leaves_have_nothing_below() {
+fn leaves_exclude_parent_fields() {
     let set = Set::from_json(&json!({"f:a": {".": {}, "f:b": {}}, "f:c": {}})).unwrap();
     assert_eq!(set.leaves().to_json(), json!({"f:a": {"f:b": {}}, "f:c": {}}));
 }
 
 #[test]
-fn a_configuration_owns_its_leaves_items_and_keys() {
+fn configuration_owns_leaves_items_and_keys() {
     let config = service(json!({
         "metadata": {"labels": {"app": "web"}, "annotations": {}, "finalizers": ["a/b"],
             "ownerReferences": [{"uid": "1", "name": "n"}]},
@@ -85,7 +85,7 @@ fn a_configuration_owns_its_leaves_items_and_keys() {
 }
 
 #[test]
-fn the_entry_has_the_form_of_kubernetes() {
+fn entry_matches_kubernetes_format() {
     let object = ok(None, service(json!({"data": {"key": "x"}})), &by("kubectl"));
     let want = r#"[{"manager":"kubectl","operation":"Apply","apiVersion":"v1","time":"2026-01-01T00:00:01Z","fieldsType":"FieldsV1","fieldsV1":{"f:data":{"f:key":{}}}}]"#;
     assert_eq!(object["metadata"]["managedFields"].to_string(), want);
@@ -95,7 +95,7 @@ fn the_entry_has_the_form_of_kubernetes() {
 }
 
 #[test]
-fn status_is_nobodys_by_the_object_and_spec_by_its_status() {
+fn spec_and_status_are_owned_through_separate_subresources() {
     let config = service(json!({"spec": {"type": "X"}, "status": {"conditions": [{"type": "Ready"}]}}));
     let object = ok(None, config.clone(), &by("me"));
     assert_eq!(object.get("status"), None);

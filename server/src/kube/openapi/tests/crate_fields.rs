@@ -1,7 +1,9 @@
-//! The fields that k8s-openapi's types read are those that the definitions name: a new version of the crate shows here.
+//! Checks that the definitions list exactly the fields that k8s-openapi's types deserialize, to catch changes when the
+//! crate is upgraded.
 //!
-//! A deserializer that has something of every type is given to each kind; it writes down the fields of each struct it is asked
-//! for. Struct names are short, so two definitions of one short name (EndpointPort) may each be either.
+//! Each kind is deserialized from a [`Recorder`], which supplies a dummy value for every type and records the fields of
+//! each struct. Serde's struct names are unqualified, so definitions with the same short name (`EndpointPort`) are
+//! compared as a set.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,7 +66,7 @@ impl<'de> Deserializer<'de> for Every<'_> {
     ) -> Result<V::Value, Error> {
         let set = fields.iter().map(|&field| field.to_owned()).collect();
         self.0.borrow_mut().entry(name.to_owned()).or_default().insert(set);
-        // A kind says of itself what it is, and reads no other.
+        // Skip `apiVersion` and `kind`: each type accepts only its own values, not dummy ones.
         let left = fields.iter().copied().filter(|field| !["apiVersion", "kind"].contains(field)).collect();
         visitor.visit_map(Fields { every: self, left })
     }
@@ -112,7 +114,7 @@ fn read<T: DeserializeOwned>(seen: &Seen) {
 }
 
 #[test]
-fn definitions_name_the_fields_that_the_crate_reads() {
+fn definitions_match_k8s_openapi_fields() {
     let seen = Seen::default();
     let all: [fn(&Seen); 16] = [
         read::<Endpoints>,

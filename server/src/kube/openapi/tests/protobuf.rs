@@ -1,6 +1,6 @@
-//! The protobuf form, read back by messages written down apart from the encoder, says what the JSON form says.
+//! Decodes the protobuf document with independently written prost messages and compares it with the JSON document.
 //!
-//! Field numbers: gnostic's `openapiv2/OpenAPIv2.proto`.
+//! The field numbers come from gnostic's `openapiv2/OpenAPIv2.proto`.
 
 use proptest::collection::btree_map;
 use proptest::prelude::*;
@@ -85,7 +85,7 @@ struct ParametersItem {
     parameter: Option<Parameter>,
 }
 
-/// A `oneof` is read as fields of which one is there.
+/// The `oneof` is modelled as optional fields, exactly one of which is set.
 #[derive(Clone, PartialEq, Message)]
 struct Parameter {
     #[prost(message, optional, tag = "1")]
@@ -178,7 +178,7 @@ struct SchemaItem {
     schema: Option<Box<Schema>>,
 }
 
-/// `Definitions` and `Properties`
+/// Represents both gnostic's `Definitions` and its `Properties`.
 #[derive(Clone, PartialEq, Message)]
 struct Schemas {
     #[prost(message, repeated, tag = "1")]
@@ -243,7 +243,7 @@ struct Any {
     yaml: String,
 }
 
-/// Words, but for those that have nothing: protobuf cannot tell them from absent ones.
+/// Builds a JSON object, omitting empty values because protobuf cannot distinguish them from absent ones.
 fn object<const N: usize>(words: [(&str, Value); N]) -> Map<String, Value> {
     let empty = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
@@ -297,7 +297,7 @@ fn parameter(of: &ParametersItem) -> Value {
     let all = [one.body.map(body), non_body.query.map(query), non_body.path.map(path)];
     let mut all = all.into_iter().flatten();
     let (first, second) = (all.next(), all.next());
-    assert_eq!(second, None, "one of them");
+    assert_eq!(second, None, "only one parameter type may be set");
     Value::Object(first.unwrap())
 }
 
@@ -348,7 +348,7 @@ fn operation(of: &Operation) -> Value {
         ("parameters", json!(of.parameters.iter().map(parameter).collect::<Vec<_>>())),
         ("responses", Value::Object(responses)),
     ];
-    // `parameters` of an operation are there even if there are none.
+    // An operation has `parameters` even if the list is empty.
     let mut said: Map<_, _> = words.into_iter().map(|(word, value)| (word.to_owned(), value)).collect();
     said.retain(|_, value| !value.is_null());
     extended(said, &of.vendor_extension)
@@ -379,7 +379,7 @@ fn document(of: &Document) -> Value {
 }
 
 #[test]
-fn protobuf_says_all_that_json_says() {
+fn protobuf_matches_json() {
     let read = Document::decode(v2_protobuf()).unwrap();
     let (read, written) = (document(&read), v2());
     for part in ["paths", "definitions"] {
@@ -391,12 +391,12 @@ fn protobuf_says_all_that_json_says() {
 }
 
 #[test]
-fn definitions_are_in_the_order_of_their_names() {
+fn definitions_are_sorted_by_name() {
     let read = Document::decode(v2_protobuf()).unwrap();
     assert!(read.definitions.unwrap().additional_properties.is_sorted_by(|a, b| a.name < b.name));
 }
 
-/// Schemas up to some levels deep, of any text.
+/// Generates nested schemas with arbitrary text.
 fn any_schema() -> impl Strategy<Value = Value> {
     let leaf = (".{1,300}", "[a-z]{1,8}").prop_map(|(text, kind)| json!({ "description": text, "type": kind }));
     leaf.prop_recursive(4, 32, 4, |inner| {
@@ -410,9 +410,9 @@ fn any_schema() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn any_schema_is_read_back_as_it_was(all in btree_map(".{0,20}", any_schema(), 0..4)) {
-        let written = json!({ "swagger": "2.0", "info": { "title": "t", "version": "v" }, "paths": {}, "definitions": all });
-        let read = Document::decode(gnostic::encode(&written).as_slice()).unwrap();
-        prop_assert_eq!(document(&read), written);
+    fn arbitrary_schemas_round_trip(definitions in btree_map(".{0,20}", any_schema(), 0..4)) {
+        let expected = json!({ "swagger": "2.0", "info": { "title": "t", "version": "v" }, "paths": {}, "definitions": definitions });
+        let decoded = Document::decode(gnostic::encode(&expected).as_slice()).unwrap();
+        prop_assert_eq!(document(&decoded), expected);
     }
 }

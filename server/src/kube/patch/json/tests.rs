@@ -1,4 +1,4 @@
-//! Cases of RFC 6902 and RFC 6901 and of what Kubernetes adds to them; laws of patches and of their bounds.
+//! Tests of JSON patch: RFC 6902 and RFC 6901 cases, Kubernetes' deviations, limits and properties.
 
 use super::super::tests::{document, small};
 use super::super::{Type, apply as apply_any};
@@ -10,7 +10,7 @@ fn patched(live: &Value, operations: &Value) -> Result<Value, Refused> {
     apply(live, operations.as_array().unwrap())
 }
 
-/// The cause of a refusal with Kubernetes' 422.
+/// Asserts that the patch fails with Kubernetes' generic 422, and returns the cause.
 fn cause(live: &Value, operations: &Value) -> String {
     let refused = patched(live, operations).unwrap_err();
     assert_eq!(refused.code, 422);
@@ -23,7 +23,7 @@ fn service() -> Value {
 }
 
 #[test]
-fn each_operation_does_what_the_rfc_says() {
+fn operations_follow_rfc_6902() {
     let cases = [
         (json!({"a": 1}), json!([{"op": "add", "path": "/b", "value": 2}]), json!({"a": 1, "b": 2})),
         (json!({"a": 1}), json!([{"op": "add", "path": "/a", "value": null}]), json!({"a": null})),
@@ -52,7 +52,7 @@ fn each_operation_does_what_the_rfc_says() {
 }
 
 #[test]
-fn operations_see_what_earlier_ones_did_and_a_refusal_undoes_all() {
+fn operations_apply_in_order_and_atomically() {
     let operations = json!([
         {"op": "test", "path": "/spec/ports/0/port", "value": 80},
         {"op": "remove", "path": "/spec/ports/0"},
@@ -70,7 +70,7 @@ fn operations_see_what_earlier_ones_did_and_a_refusal_undoes_all() {
 }
 
 #[test]
-fn pointers_are_unescaped_once() {
+fn unescapes_pointers_once() {
     let read = |path: &str, value: &str| patched(&service(), &json!([{"op": "test", "path": path, "value": value}]));
     assert!(read("/metadata/labels/a~1b", "1").is_ok());
     assert!(read("/metadata/labels/m~0n", "2").is_ok());
@@ -82,7 +82,7 @@ fn pointers_are_unescaped_once() {
 }
 
 #[test]
-fn what_is_no_index_of_a_list_is_refused() {
+fn rejects_invalid_list_indexes() {
     for step in
         ["01", "00", "+1", "1.0", " 1", "1e0", "a", "", "2", "-0", "-01", "-3", "--1", "18446744073709551616", "-"]
     {
@@ -97,7 +97,7 @@ fn what_is_no_index_of_a_list_is_refused() {
 }
 
 #[test]
-fn an_index_below_zero_counts_from_the_end() {
+fn negative_index_counts_from_end() {
     let live = json!({"l": [1, 2, 3]});
     let run = |operation: Value| patched(&live, &json!([operation])).unwrap()["l"].clone();
     assert_eq!(run(json!({"op": "remove", "path": "/l/-1"})), json!([1, 2]));
@@ -106,7 +106,7 @@ fn an_index_below_zero_counts_from_the_end() {
 }
 
 #[test]
-fn what_is_missing_is_refused() {
+fn rejects_missing_paths_and_members() {
     let cases = [
         json!({"op": "remove", "path": "/spec/type"}),
         json!({"op": "remove", "path": "/status/a"}),
@@ -131,13 +131,13 @@ fn what_is_missing_is_refused() {
 }
 
 #[test]
-fn replace_of_a_missing_field_adds_it_as_in_kubernetes() {
+fn replace_adds_missing_field_like_kubernetes() {
     let operations = json!([{"op": "replace", "path": "/metadata/labels/new", "value": "x"}]);
     assert_eq!(patched(&service(), &operations).unwrap()["metadata"]["labels"]["new"], "x");
 }
 
 #[test]
-fn a_test_compares_by_value() {
+fn test_op_compares_by_value() {
     let live = json!({"n": 80, "f": 1.5, "m": {"a": 1, "b": [true]}, "z": null});
     for (path, value, holds) in [
         ("/n", json!(80.0), true),
@@ -153,12 +153,12 @@ fn a_test_compares_by_value() {
         let result = patched(&live, &json!([{"op": "test", "path": path, "value": value}]));
         assert_eq!(result.is_ok(), holds, "{path} {value}");
     }
-    assert_eq!(cause(&live, &json!([{"op": "test", "path": "/n", "value": 81}])), "operation 0: 80 is not 81");
+    assert_eq!(cause(&live, &json!([{"op": "test", "path": "/n", "value": 81}])), "operation 0: test failed: found 80, expected 81");
 }
 
 #[test]
-fn operations_that_are_none_are_refused() {
-    assert_eq!(cause(&json!({}), &json!([{"op": "frob", "path": "/a"}])), "operation 0: there is no op \"frob\"");
+fn rejects_unknown_and_malformed_operations() {
+    assert_eq!(cause(&json!({}), &json!([{"op": "frob", "path": "/a"}])), "operation 0: unknown op \"frob\"");
     cause(&json!({}), &json!([{"path": "/a"}]));
     for (operations, message) in [
         (json!([1]), "error decoding patch: json: cannot unmarshal number into Go value of type handlers.jsonPatchOp"),
@@ -173,7 +173,7 @@ fn operations_that_are_none_are_refused() {
 }
 
 #[test]
-fn more_than_ten_thousand_operations_are_too_large() {
+fn rejects_too_many_operations() {
     let many = |count: usize| Value::Array(vec![json!({"op": "test", "path": "/a", "value": null}); count]);
     assert!(patched(&json!({}), &many(10_000)).is_ok());
     let refused = patched(&json!({}), &many(10_001)).unwrap_err();
@@ -182,18 +182,18 @@ fn more_than_ten_thousand_operations_are_too_large() {
 }
 
 #[test]
-fn copies_cannot_blow_up_a_document() {
-    // Each doubles what is there: without a bound, 2^40 bytes.
+fn limits_copied_bytes() {
+    // Each operation doubles the list, which would reach 2^40 bytes without a limit.
     let doubling = Value::Array(vec![json!({"op": "copy", "from": "/l", "path": "/l/-"}); 40]);
-    assert!(cause(&json!({"l": ["x"]}), &doubling).contains("copies may add"));
+    assert!(cause(&json!({"l": ["x"]}), &doubling).contains("copy operations add"));
     let live = json!({"big": "x".repeat(1 << 20)});
     let copies = |count: usize| Value::Array(vec![json!({"op": "copy", "from": "/big", "path": "/other"}); count]);
     assert!(patched(&live, &copies(2)).is_ok());
-    assert!(cause(&live, &copies(3)).contains("copies may add"));
+    assert!(cause(&live, &copies(3)).contains("copy operations add"));
 }
 
 #[test]
-fn operations_cannot_nest_a_document_deeper_than_the_bound() {
+fn limits_result_depth() {
     let nest = |count: usize| {
         (0..count).map(|at| json!({"op": "add", "path": "/a".repeat(at + 1), "value": {}})).collect::<Value>()
     };
@@ -212,7 +212,7 @@ fn operations_cannot_nest_a_document_deeper_than_the_bound() {
 }
 
 #[test]
-fn shifting_long_lists_over_and_over_is_refused() {
+fn limits_work_spent_shifting_lists() {
     let live = json!({"l": vec![0; 100_000]});
     let at_the_front = json!({"op": "add", "path": "/l/0", "value": 1});
     assert!(cause(&live, &Value::Array(vec![at_the_front; 1000])).contains("steps"));
@@ -222,18 +222,18 @@ fn shifting_long_lists_over_and_over_is_refused() {
     assert!(patched(&live, &Value::Array(vec![at_the_end; 1000])).is_ok());
 }
 
-/// Operations that make one document into another.
+/// Appends the operations that transform `from` into `to`.
 fn difference(from: &Value, to: &Value, path: &str, operations: &mut Vec<Value>) {
     match (from, to) {
         (Value::Object(from), Value::Object(to)) => {
-            let at = |name: &str| format!("{path}/{}", name.replace('~', "~0").replace('/', "~1"));
+            let child_path = |name: &str| format!("{path}/{}", name.replace('~', "~0").replace('/', "~1"));
             for name in from.keys().filter(|name| !to.contains_key(*name)) {
-                operations.push(json!({"op": "remove", "path": at(name)}));
+                operations.push(json!({"op": "remove", "path": child_path(name)}));
             }
             for (name, value) in to {
                 match from.get(name) {
-                    Some(from) => difference(from, value, &at(name), operations),
-                    None => operations.push(json!({"op": "add", "path": at(name), "value": value})),
+                    Some(from) => difference(from, value, &child_path(name), operations),
+                    None => operations.push(json!({"op": "add", "path": child_path(name), "value": value})),
                 }
             }
         }
@@ -255,24 +255,24 @@ fn difference(from: &Value, to: &Value, path: &str, operations: &mut Vec<Value>)
 
 proptest! {
     #[test]
-    fn a_difference_makes_one_document_into_the_other(from in small(), to in small()) {
+    fn applying_diff_yields_target(from in small(), to in small()) {
         let mut operations = Vec::new();
         difference(&from, &to, "", &mut operations);
         prop_assert_eq!(apply(&from, &operations), Ok(to));
     }
 
     #[test]
-    fn a_move_there_and_back_changes_nothing(live in document(), deep in any::<bool>()) {
+    fn move_and_move_back_is_identity(live in document(), deep in any::<bool>()) {
         let (from, path) = if deep { ("/spec/ports", "/spec/elsewhere") } else { ("/spec", "/elsewhere") };
-        let there = json!({"op": "move", "from": from, "path": path});
+        let forward = json!({"op": "move", "from": from, "path": path});
         let back = json!({"op": "move", "from": path, "path": from});
-        if let Ok(result) = apply(&live, &[there, back]) {
+        if let Ok(result) = apply(&live, &[forward, back]) {
             prop_assert_eq!(result, live);
         }
     }
 
     #[test]
-    fn a_copy_is_equal_to_what_was_copied(live in document()) {
+    fn copy_equals_source(live in document()) {
         let operations = json!([{"op": "copy", "from": "/spec", "path": "/copied"}]);
         if let Ok(result) = apply_any(Type::Json, &live, &operations, None) {
             prop_assert_eq!(&result["copied"], &live["spec"]);

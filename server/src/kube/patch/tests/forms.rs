@@ -1,9 +1,9 @@
-//! Content types, forms and bounds of patches.
+//! Tests of patch content types, top-level JSON types and depth limits.
 
 use super::*;
 
 #[test]
-fn content_types_are_known_without_their_parameters() {
+fn parses_content_type_ignoring_parameters() {
     for (value, kind) in [
         ("application/json-patch+json", Some(Type::Json)),
         ("application/merge-patch+json; charset=utf-8", Some(Type::Merge)),
@@ -17,7 +17,7 @@ fn content_types_are_known_without_their_parameters() {
 }
 
 #[test]
-fn a_patch_of_the_wrong_form_is_a_bad_request() {
+fn wrong_top_level_type_is_bad_request() {
     for (kind, patch, message) in [
         (
             Type::Json,
@@ -37,7 +37,7 @@ fn a_patch_of_the_wrong_form_is_a_bad_request() {
 }
 
 #[test]
-fn an_object_stays_an_object() {
+fn rejects_non_object_result() {
     let refused =
         apply(Type::Json, &json!({}), &json!([{"op": "replace", "path": "", "value": []}]), None).unwrap_err();
     assert_eq!(refused.code, 422);
@@ -51,7 +51,7 @@ fn nested(depth: usize, key: Option<&str>) -> Value {
 }
 
 #[test]
-fn depth_bombs_are_refused_in_patch_and_object() {
+fn rejects_excessive_nesting_in_patch_and_object() {
     for kind in [Type::Merge, Type::Strategic] {
         assert!(apply(kind, &json!({}), &nested(MAX_DEPTH, Some("a")), None).is_ok());
         assert_eq!(apply(kind, &json!({}), &nested(MAX_DEPTH + 1, Some("a")), None).unwrap_err().code, 400);

@@ -1,4 +1,4 @@
-//! Laws of all patches.
+//! Tests of the invariants that hold for all patches.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn directives_are_never_stored() {
 }
 
 #[test]
-fn directives_mean_the_same_where_nothing_is_to_merge_with() {
+fn directives_apply_inside_new_values() {
     let patch = json!({"a": {"list": ["x", "y", "z"], "$deleteFromPrimitiveList/list": ["x"], "$setElementOrder/list": ["x", "y", "z"]}});
     assert_eq!(spec(json!({}), patch), json!({"a": {"list": ["y", "z"]}}));
     assert_eq!(spec_refused(json!({}), json!({"a": {"$patch": "x"}})).code, 422);
@@ -18,7 +18,7 @@ fn directives_mean_the_same_where_nothing_is_to_merge_with() {
 }
 
 #[test]
-fn long_lists_of_many_keys_and_of_one_merge() {
+fn merges_large_lists_with_distinct_and_shared_keys() {
     let many =
         |name: &str| -> Value { (0..20_000).map(|at| json!({"name": format!("{at}"), "image": name})).collect() };
     assert_eq!(spec(json!({"containers": many("a")}), json!({"containers": many("b")}))["containers"], many("b"));
@@ -30,7 +30,7 @@ fn long_lists_of_many_keys_and_of_one_merge() {
     assert_eq!(ports(twice, deletions), json!([]));
 }
 
-/// A patch that fits the schema, without order directives.
+/// Generates a patch that is valid under the test schema and has no order directives.
 fn fitting() -> impl Strategy<Value = Value> {
     let port = (prop::option::of(prop::sample::select(vec!["TCP", "UDP"])), prop::option::of(0..3_u8), any::<bool>());
     let ports = prop::collection::btree_map(1..5_u8, port, 0..4).prop_map(|ports| {
@@ -66,7 +66,7 @@ fn fitting() -> impl Strategy<Value = Value> {
     )
 }
 
-/// Some of the fields of a patch.
+/// Generates a valid patch with a random subset of its top-level fields.
 fn part() -> impl Strategy<Value = Value> {
     (fitting(), any::<[bool; 3]>()).prop_map(|(mut patch, keep)| {
         for (name, keep) in ["metadata", "spec", "status"].into_iter().zip(keep) {
@@ -86,7 +86,7 @@ fn stores_a_directive(value: &Value) -> bool {
     }
 }
 
-/// Operations that may fit.
+/// Generates JSON patches whose operations may or may not be valid.
 fn operations() -> impl Strategy<Value = Value> {
     let path = prop::collection::vec(
         prop::sample::select(vec!["spec", "ports", "0", "1", "-", "-1", "labels", "metadata", "x", "~0", "~2", "01"]),
@@ -106,7 +106,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(1024))]
 
     #[test]
-    fn a_fitting_patch_applies_and_twice_is_once(live in document(), patch in part()) {
+    fn valid_patch_applies_and_is_idempotent(live in document(), patch in part()) {
         let once = patched(&live, &patch);
         prop_assert!(once.is_ok(), "{:?}", once);
         let once = once.unwrap();
@@ -115,36 +115,36 @@ proptest! {
     }
 
     #[test]
-    fn a_patch_to_nothing_stores_what_it_sets_and_applies_again(patch in part()) {
+    fn patch_of_empty_object_is_idempotent(patch in part()) {
         let once = patched(&json!({}), &patch).unwrap();
         prop_assert_eq!(patched(&once, &patch), Ok(once.clone()));
     }
 
     #[test]
-    fn items_that_a_patch_does_not_name_stay_in_their_order(live in document(), patch in fitting()) {
+    fn unmentioned_items_keep_their_order(live in document(), patch in fitting()) {
         let named: Vec<_> = patch["spec"]["ports"].as_array().unwrap().iter().map(|port| port["port"].clone()).collect();
         let others = |ports: &Value| -> Vec<Value> {
             ports.as_array().unwrap().iter().filter(|port| !named.contains(&port["port"])).cloned().collect()
         };
         let mut sorted = live["spec"]["ports"].as_array().unwrap().clone();
-        // Items of one merge key come together.
+        // Items that share a merge key end up adjacent.
         let first = |port: &Value| live["spec"]["ports"].as_array().unwrap().iter().position(|other| other["port"] == port["port"]);
         sorted.sort_by_key(first);
         prop_assert_eq!(others(&patched(&live, &patch).unwrap()["spec"]["ports"]), others(&Value::Array(sorted)));
     }
 
     #[test]
-    fn an_order_of_all_items_is_the_order_of_the_result(live in document(), seed in any::<prop::sample::Index>()) {
+    fn complete_element_order_determines_result_order(live in document(), seed in any::<prop::sample::Index>()) {
         let mut order: Vec<Value> = live["spec"]["containers"].as_array().unwrap().iter().map(|item| json!({"name": item["name"]})).collect();
-        let by = seed.index(order.len().max(1));
-        order.rotate_left(by);
+        let rotation = seed.index(order.len().max(1));
+        order.rotate_left(rotation);
         let result = patched(&live, &json!({"spec": {"$setElementOrder/containers": order}})).unwrap();
         let names: Vec<Value> = result["spec"]["containers"].as_array().unwrap().iter().map(|item| json!({"name": item["name"]})).collect();
         prop_assert_eq!(names, order);
     }
 
     #[test]
-    fn where_no_list_merges_a_strategic_patch_is_a_merge_patch(live in document(), label in small()) {
+    fn strategic_patch_without_lists_equals_merge_patch(live in document(), label in small()) {
         let patch = json!({"metadata": {"labels": {"a": 1, "b": null}}, "other": label});
         if !stores_a_directive(&patch) && !patch.to_string().contains('[') {
             prop_assert_eq!(patched(&live, &patch), apply(Type::Merge, &live, &patch, None));
@@ -152,7 +152,7 @@ proptest! {
     }
 
     #[test]
-    fn no_patch_panics_or_leaves_the_bounds(
+    fn arbitrary_patches_never_panic_or_exceed_limits(
         live in prop_oneof![small(), document()],
         patch in prop_oneof![small(), fitting(), operations()],
         name in prop::sample::select(vec!["Object", "Meta", "Spec", "Status", "Port", "Container", "None"]),
@@ -161,7 +161,7 @@ proptest! {
         for kind in [Type::Json, Type::Merge, Type::Strategic] {
             match apply(kind, &live, &patch, Place::of(&definitions, name)) {
                 Ok(result) => prop_assert!(result.is_object() && !deeper_than(&result, MAX_DEPTH)),
-                Err(refused) => prop_assert!([400, 413, 422].contains(&refused.code) && !refused.message.is_empty()),
+                Err(error) => prop_assert!([400, 413, 422].contains(&error.code) && !error.message.is_empty()),
             }
         }
     }

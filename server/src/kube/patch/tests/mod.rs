@@ -1,4 +1,4 @@
-//! A small schema like Kubernetes' own, documents and patches of it, cases of strategic merge patches, and laws of all patches.
+//! Shared fixtures for the patch tests: a small Kubernetes-like schema and generators for documents and patches.
 
 use super::*;
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ mod laws;
 mod several;
 mod strategic;
 
-/// Like ServiceSpec, PodSpec, ObjectMeta and their parts, as far as lists go.
+/// Returns a schema with the same kinds of list as `ServiceSpec`, `PodSpec` and `ObjectMeta`.
 pub(super) fn definitions() -> Definitions {
     let merging = |item: &str, key: &str, more: Value| {
         let mut list = json!({"type": "array", "items": {"$ref": format!("#/definitions/{item}")},
@@ -63,7 +63,7 @@ fn patched(live: &Value, patch: &Value) -> Result<Value, Refused> {
     apply(Type::Strategic, live, patch, Place::of(&definitions, "Object"))
 }
 
-/// Patches what is at `spec`.
+/// Applies a strategic merge patch under `spec` and returns the resulting `spec`.
 fn spec(live: Value, patch: Value) -> Value {
     patched(&json!({"spec": live}), &json!({"spec": patch})).unwrap()["spec"].clone()
 }
@@ -80,7 +80,7 @@ fn ports(live: Value, patch: Value) -> Value {
     spec(json!({"ports": live}), json!({"ports": patch}))["ports"].clone()
 }
 
-/// Any JSON, with the names and values that mean something here.
+/// Generates arbitrary JSON from field names and values that are significant to patches.
 pub(super) fn small() -> impl Strategy<Value = Value> {
     let names = prop::sample::select(vec![
         "metadata",
@@ -131,7 +131,7 @@ pub(super) fn small() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Items of distinct keys.
+/// Generates list items with distinct values for `key`, in random order.
 fn items(key: &'static str, more: &'static str) -> impl Strategy<Value = Vec<Value>> {
     prop::collection::btree_map(0..5_u8, prop::option::of(0..3_u8), 0..5).prop_flat_map(move |items| {
         let items = items.into_iter().map(|(at, value)| match value {
@@ -142,7 +142,7 @@ fn items(key: &'static str, more: &'static str) -> impl Strategy<Value = Vec<Val
     })
 }
 
-/// An object that the schema allows.
+/// Generates an object that is valid under the test schema.
 pub(super) fn document() -> impl Strategy<Value = Value> {
     let port = (1..4_u8, prop::option::of(prop::sample::select(vec!["TCP", "UDP"])), 0..3_u8);
     let ports = prop::collection::vec(

@@ -1,4 +1,4 @@
-//! Items that share the key by which they are merged.
+//! Tests of list items that share a merge key.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn dns() -> Value {
 }
 
 #[test]
-fn an_item_that_states_all_keys_is_merged_into_the_one_that_has_them() {
+fn item_with_all_keys_merges_into_exact_match() {
     let both =
         json!([{"port": 53, "protocol": "TCP", "targetPort": 1}, {"port": 53, "protocol": "UDP", "targetPort": 2}]);
     let mut result = dns();
@@ -21,7 +21,7 @@ fn an_item_that_states_all_keys_is_merged_into_the_one_that_has_them() {
 }
 
 #[test]
-fn two_protocols_of_one_port_in_a_patch_are_two_items() {
+fn same_port_with_two_protocols_stays_two_items() {
     let both = json!([{"port": 53, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]);
     assert_eq!(
         ports(json!([{"port": 80}]), both.clone()),
@@ -47,16 +47,17 @@ fn two_protocols_of_one_port_in_a_patch_are_two_items() {
 }
 
 #[test]
-fn an_item_that_states_less_changes_the_first_and_a_deletion_takes_all() {
+fn partial_key_patches_first_item_and_deletes_all() {
     let result = ports(dns(), json!([{"port": 53, "targetPort": 9}]));
     assert_eq!((&result[0]["targetPort"], &result[1]), (&json!(9), &dns()[1]));
     assert_eq!(ports(dns(), json!([{"port": 53, "$patch": "delete"}])), json!([{"port": 80, "name": "h"}]));
-    // One item of the port: its protocol changes.
+    // With only one item on the port, the patch changes its protocol.
     let result = ports(json!([{"port": 53, "protocol": "TCP", "name": "t"}]), json!([{"port": 53, "protocol": "UDP"}]));
     assert_eq!(result, json!([{"port": 53, "protocol": "UDP", "name": "t"}]));
 }
 
-/// Ports as a client computes a patch of them: what it says, and the numbers that there are to be.
+/// Applies a client-computed patch with the given items and a `$setElementOrder` of `numbers`. Returns the resulting
+/// ports.
 fn computed(live: &Value, own: Value, numbers: &[u16]) -> Result<Value, Refused> {
     let order: Value = numbers.iter().map(|number| json!({ "port": number })).collect();
     let patch = json!({"spec": {"$setElementOrder/ports": order, "ports": own}});
@@ -64,8 +65,8 @@ fn computed(live: &Value, own: Value, numbers: &[u16]) -> Result<Value, Refused>
 }
 
 #[test]
-fn a_computed_patch_that_may_mean_either_of_two_items_is_refused() {
-    // What kubectl sends to change the UDP port, and to drop the TCP port of an edited service.
+fn rejects_ambiguous_computed_patch() {
+    // The patches that kubectl sends to change the UDP port and to drop the TCP port of an edited Service.
     for (own, numbers) in [
         (json!([{"port": 53, "targetPort": 9}]), [53, 53, 80].as_slice()),
         (json!([{"port": 53, "$patch": "delete"}]), &[53, 80]),
@@ -73,9 +74,9 @@ fn a_computed_patch_that_may_mean_either_of_two_items_is_refused() {
     ] {
         let refused = computed(&dns(), own, numbers).unwrap_err();
         assert_eq!(refused.code, 422);
-        assert!(refused.message.contains("items of port 53") && refused.message.contains("kubectl replace"));
+        assert!(refused.message.contains("items have port 53") && refused.message.contains("kubectl replace"));
     }
-    // What does not touch them is fine.
+    // Patches that do not touch the shared port succeed.
     let result = computed(&dns(), json!([{"port": 80, "name": "x"}]), &[53, 53, 80]).unwrap();
     assert_eq!((&result[0], &result[2]["name"]), (&dns()[0], &json!("x")));
     let live = || json!({ "ports": dns() });
@@ -85,17 +86,18 @@ fn a_computed_patch_that_may_mean_either_of_two_items_is_refused() {
 }
 
 #[test]
-fn a_computed_patch_that_lacks_one_of_two_new_items_is_refused() {
+fn rejects_computed_patch_missing_a_new_item() {
     let own = json!([{"name": "u", "port": 54, "protocol": "UDP"}, {"port": 53, "$patch": "delete"}, {"port": 53, "$patch": "delete"}]);
     let refused = computed(&dns(), own, &[54, 54, 80]).unwrap_err();
-    assert!(refused.message.contains("items of port 54"), "{}", refused.message);
+    assert!(refused.message.contains("items have port 54"), "{}", refused.message);
 }
 
 #[test]
-fn a_second_protocol_is_added_by_an_edit_whatever_its_place() {
+fn edit_adds_second_protocol_in_either_position() {
     let live = json!([{"port": 53, "protocol": "UDP", "name": "u", "targetPort": 5353}]);
     let tcp = json!({"port": 53, "protocol": "TCP", "name": "t", "targetPort": 5353});
-    // Before the live one, it is sent whole; behind it, as its difference from the live one, which then is sent whole.
+    // A new port placed before the live one is sent in full. If placed after it, the new port is sent as a diff from
+    // the live one, and the live one is sent in full.
     let before = computed(&live, json!([tcp]), &[53, 53]);
     let behind = json!([{"port": 53, "protocol": "TCP", "name": "t"}, live[0]]);
     for result in [before, computed(&live, behind, &[53, 53])] {
@@ -106,21 +108,22 @@ fn a_second_protocol_is_added_by_an_edit_whatever_its_place() {
 }
 
 #[test]
-fn a_protocol_is_taken_out_by_an_edit_that_says_what_the_other_becomes() {
+fn edit_removes_one_protocol() {
     let live = json!([{"port": 53, "protocol": "UDP", "name": "u", "targetPort": 9}, {"port": 53, "protocol": "TCP", "name": "t", "targetPort": 9}]);
     let own = json!([{"port": 53, "protocol": "UDP", "name": "u"}, {"port": 53, "$patch": "delete"}]);
     assert_eq!(computed(&live, own, &[53]), Ok(json!([live[0]])));
 }
 
 #[test]
-fn items_that_a_client_never_had_stay() {
+fn preserves_items_unknown_to_client() {
     let own = json!([{"port": 53, "protocol": "UDP", "name": "new"}]);
     let result = computed(&dns(), own, &[53]).unwrap();
     let names: Vec<&Value> = result.as_array().unwrap().iter().map(|port| &port["name"]).collect();
     assert_eq!(names, ["t", "new", "h"]);
 }
 
-/// What a client-side apply makes of ports: kubectl's own patch, which may be wrong, beside its annotation.
+/// Simulates a client-side apply: kubectl's possibly incorrect patch plus its last-applied annotation. Returns the
+/// resulting ports.
 fn applied(last: &Value, configured: &Value, own: Value) -> Value {
     let annotated = |ports: &Value| {
         let text = json!({"spec": {"ports": ports}}).to_string();
@@ -135,7 +138,7 @@ fn applied(last: &Value, configured: &Value, own: Value) -> Value {
 }
 
 #[test]
-fn an_apply_goes_by_the_configuration_that_it_carries_where_ports_share_a_number() {
+fn client_side_apply_uses_annotation_for_shared_ports() {
     let port =
         |number: u16, protocol: &str, target: u16| json!({"port": number, "protocol": protocol, "targetPort": target});
     let (udp, tcp) = (port(53, "UDP", 1), port(53, "TCP", 1));

@@ -1,9 +1,9 @@
-//! Strategic merge patches: lists, keys, orders, directives.
+//! Tests of strategic merge patches: list merging, ordering and directives.
 
 use super::*;
 
 #[test]
-fn fields_are_set_merged_and_deleted() {
+fn sets_merges_and_deletes_fields() {
     let live = json!({"metadata": {"name": "web", "labels": {"a": "1", "b": "2"}}, "spec": {"type": "ClusterIP"}});
     let patch = json!({"metadata": {"labels": {"a": null, "c": "3", "d": null}}, "spec": {"type": "NodePort", "new": {"x": null, "y": 1}}});
     let result = json!({"metadata": {"name": "web", "labels": {"b": "2", "c": "3"}}, "spec": {"type": "NodePort", "new": {"y": 1}}});
@@ -11,7 +11,7 @@ fn fields_are_set_merged_and_deleted() {
 }
 
 #[test]
-fn lists_without_the_merge_strategy_are_replaced() {
+fn replaces_lists_without_merge_strategy() {
     assert_eq!(spec(json!({"externalIPs": ["a", "b"]}), json!({"externalIPs": ["c"]})), json!({"externalIPs": ["c"]}));
     assert_eq!(spec(json!({"unknown": [{"name": "a"}]}), json!({"unknown": []})), json!({"unknown": []}));
     let status = |ingress: Value| json!({"status": {"loadBalancer": {"ingress": ingress}}});
@@ -20,14 +20,14 @@ fn lists_without_the_merge_strategy_are_replaced() {
 }
 
 #[test]
-fn without_a_schema_maps_merge_and_lists_are_replaced() {
+fn merges_maps_and_replaces_lists_without_schema() {
     let live = json!({"spec": {"ports": [{"port": 1}], "a": 1}});
     let result = apply(Type::Strategic, &live, &json!({"spec": {"ports": [{"port": 2}], "b": 2}}), None);
     assert_eq!(result, Ok(json!({"spec": {"ports": [{"port": 2}], "a": 1, "b": 2}})));
 }
 
 #[test]
-fn items_are_merged_by_their_key_and_new_ones_added() {
+fn merges_items_by_key_and_adds_new_items() {
     let live = json!({"containers": [{"name": "web", "image": "1", "args": ["a"]}]});
     let patch = json!({"containers": [{"name": "log", "image": "2"}, {"name": "web", "image": "3"}]});
     let result = json!({"containers": [{"name": "log", "image": "2"}, {"name": "web", "image": "3", "args": ["a"]}]});
@@ -46,14 +46,14 @@ fn items_are_merged_by_their_key_and_new_ones_added() {
 }
 
 #[test]
-fn merge_keys_are_compared_by_value() {
+fn compares_merge_keys_by_value() {
     let result = spec(json!({"ports": [{"port": 80, "name": "a"}]}), json!({"ports": [{"port": 80.0, "name": "b"}]}));
     assert_eq!(result["ports"].as_array().map(Vec::len), Some(1));
     assert_eq!(result["ports"][0]["name"], "b");
 }
 
 #[test]
-fn order_without_a_directive_is_the_patchs_woven_into_the_live_one() {
+fn interleaves_patch_order_with_live_order() {
     let named = |names: &str| names.chars().map(|name| json!({"name": name.to_string()})).collect::<Value>();
     for (live, patch, result) in [
         ("abc", "b", "abc"),
@@ -72,7 +72,7 @@ fn order_without_a_directive_is_the_patchs_woven_into_the_live_one() {
 }
 
 #[test]
-fn scalars_are_united_each_once() {
+fn unions_scalar_lists_without_duplicates() {
     let finalizers = |items: Value| json!({ "finalizers": items });
     for (live, patch, result) in [
         (json!(["a", "b"]), json!(["c", "b"]), json!(["c", "a", "b"])),
@@ -86,7 +86,7 @@ fn scalars_are_united_each_once() {
 }
 
 #[test]
-fn scalars_are_deleted_by_their_directive() {
+fn delete_from_primitive_list_removes_scalars() {
     let delete = |items: Value| json!({ "$deleteFromPrimitiveList/finalizers": items });
     let live = || json!({"finalizers": ["a", "b", "c", "b"]});
     assert_eq!(meta(live(), delete(json!(["b", "x"]))), json!({"finalizers": ["a", "c"]}));
@@ -102,7 +102,7 @@ fn scalars_are_deleted_by_their_directive() {
 }
 
 #[test]
-fn the_order_directive_orders_and_others_keep_their_places() {
+fn set_element_order_reorders_only_listed_items() {
     let finalizers = |items: &str| items.chars().map(|item| json!(item.to_string())).collect::<Value>();
     for (live, order, result) in [
         ("abc", "bca", "bca"),
@@ -130,7 +130,7 @@ fn the_order_directive_orders_and_others_keep_their_places() {
 }
 
 #[test]
-fn an_order_goes_with_deletions_and_with_lists_that_are_not_there() {
+fn set_element_order_handles_deletions_and_missing_lists() {
     let patch = json!({
         "$setElementOrder/ports": [{"port": 443}, {"port": 80}],
         "ports": [{"port": 443, "name": "s"}, {"port": 81, "$patch": "delete"}]
@@ -143,7 +143,7 @@ fn an_order_goes_with_deletions_and_with_lists_that_are_not_there() {
 }
 
 #[test]
-fn a_list_out_of_its_order_is_refused() {
+fn rejects_invalid_set_element_order() {
     let refused = spec_refused(
         json!({"ports": [{"port": 1}]}),
         json!({"$setElementOrder/ports": [{"port": 1}, {"port": 2}], "ports": [{"port": 2}, {"port": 1}]}),
@@ -168,7 +168,7 @@ fn a_list_out_of_its_order_is_refused() {
 }
 
 #[test]
-fn a_map_is_replaced_or_emptied_by_its_directive() {
+fn patch_directive_replaces_or_empties_map() {
     let live = || json!({"strategy": {"type": "Rolling", "rollingUpdate": {"a": 1}}});
     let replace = json!({"strategy": {"$patch": "replace", "type": "Recreate", "x": null}});
     assert_eq!(spec(live(), replace.clone()), json!({"strategy": {"type": "Recreate"}}));
@@ -181,7 +181,7 @@ fn a_map_is_replaced_or_emptied_by_its_directive() {
 }
 
 #[test]
-fn a_list_is_replaced_or_thinned_by_its_items_directives() {
+fn item_directives_replace_list_or_delete_items() {
     let live = || json!({"containers": [{"name": "a", "image": "1"}, {"name": "b"}]});
     let replace = json!({"containers": [{"name": "c"}, {"$patch": "replace"}, {"name": "a", "$patch": "delete"}]});
     assert_eq!(spec(live(), replace.clone()), json!({"containers": [{"name": "c"}]}));
@@ -194,7 +194,7 @@ fn a_list_is_replaced_or_thinned_by_its_items_directives() {
 }
 
 #[test]
-fn directives_that_are_none_are_refused_in_kubernetes_words() {
+fn invalid_directives_return_kubernetes_messages() {
     let containers = |item: Value| (json!({"containers": [{"name": "a"}]}), json!({"containers": [item]}));
     for ((live, patch), message) in [
         (containers(json!({"name": "a", "$patch": "merge"})), "merging lists cannot yet be specified in the patch"),
@@ -211,7 +211,7 @@ fn directives_that_are_none_are_refused_in_kubernetes_words() {
 }
 
 #[test]
-fn an_item_without_its_merge_key_is_refused() {
+fn rejects_item_without_merge_key() {
     for (live, patch) in [
         (json!([{"name": "a"}]), json!([{"image": "x", "args": ["b", 1]}])),
         (json!([{"image": "x", "args": ["b", 1]}]), json!([{"name": "a"}])),
@@ -224,7 +224,7 @@ fn an_item_without_its_merge_key_is_refused() {
 }
 
 #[test]
-fn lists_of_different_things_are_refused() {
+fn rejects_unmergeable_lists() {
     let refused = spec_refused(json!({"containers": [{"name": "a"}]}), json!({"containers": ["a"]}));
     assert_eq!(refused.message, "list element types are not identical: [[map[name:a]] [a]]");
     let refused = spec_refused(json!({"containers": [["a"]]}), json!({"containers": [["b"]]}));
@@ -235,7 +235,7 @@ fn lists_of_different_things_are_refused() {
 }
 
 #[test]
-fn retain_keys_clears_the_other_fields() {
+fn retain_keys_removes_unlisted_fields() {
     let volume = json!({"volumes": [{"name": "v", "emptyDir": {}}, {"name": "w", "emptyDir": {}}]});
     let patch = json!({"volumes": [{"$retainKeys": ["name", "hostPath"], "name": "v", "hostPath": {"path": "/"}}]});
     let result = json!({"volumes": [{"name": "v", "hostPath": {"path": "/"}}, {"name": "w", "emptyDir": {}}]});
