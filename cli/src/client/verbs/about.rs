@@ -1,4 +1,4 @@
-//! `api-resources`, `version` and `completion`: what this program and its servers are.
+//! The `api-resources`, `version` and `completion` commands.
 
 use crate::client::Global;
 use crate::client::failure::Failure;
@@ -11,13 +11,13 @@ use serde_json::json;
 /// Flags of `api-resources`.
 #[derive(Args, Debug)]
 pub struct ApiResourcesArgs {
-    /// wide or name
+    /// Output format: wide or name
     #[arg(short, long)]
     output: Option<String>,
-    /// Without the line of column titles
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
-    /// Only namespaced ones, or only others
+    /// List only namespaced resource types, or only cluster-scoped ones with --namespaced=false
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     namespaced: Option<bool>,
 }
@@ -25,10 +25,10 @@ pub struct ApiResourcesArgs {
 /// Flags of `version`.
 #[derive(Args, Debug)]
 pub struct VersionArgs {
-    /// Without asking a server
+    /// Print only the client version, without contacting a server
     #[arg(long)]
     client: bool,
-    /// json or yaml
+    /// Output format: json or yaml
     #[arg(short, long)]
     output: Option<String>,
 }
@@ -36,12 +36,12 @@ pub struct VersionArgs {
 /// Flags of `completion`.
 #[derive(Args, Debug)]
 pub struct CompletionArgs {
-    /// The shell
+    /// Shell to generate the completion script for
     #[arg(value_enum)]
     shell: Shell,
 }
 
-/// Shells.
+/// Shells that `completion` supports.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Shell {
     Bash,
@@ -52,20 +52,20 @@ enum Shell {
 /// Runs `api-resources`.
 ///
 /// # Errors
-/// An unknown format.
+/// Fails if the output format is unknown.
 pub fn api_resources(args: &ApiResourcesArgs) -> Result<(), Failure> {
     print(&resources(args)?)
 }
 
 fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
-    let wanted =
-        ALL.into_iter().filter(|resource| args.namespaced.is_none_or(|wanted| wanted == resource.is_namespaced()));
+    let matching =
+        ALL.into_iter().filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
     let wide = match args.output.as_deref() {
         None | Some("") => false,
         Some("wide") => true,
         Some("name") => {
             let dotted = |group: &str| if group.is_empty() { String::new() } else { format!(".{group}") };
-            return Ok(wanted.map(|resource| format!("{}{}\n", resource.plural, dotted(resource.group))).collect());
+            return Ok(matching.map(|resource| format!("{}{}\n", resource.plural, dotted(resource.group))).collect());
         }
         Some(other) => {
             return Err(Failure::local(format!("--output {other} is not available, it must be one of wide, name")));
@@ -74,7 +74,7 @@ fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
     let titles = ["NAME", "SHORTNAMES", "APIVERSION", "NAMESPACED", "KIND", "VERBS", "CATEGORIES"];
     let mut rows: Vec<Vec<String>> =
         if args.no_headers { Vec::new() } else { vec![titles.map(str::to_owned).to_vec()] };
-    rows.extend(wanted.map(|resource| {
+    rows.extend(matching.map(|resource| {
         vec![
             resource.plural.to_owned(),
             resource.short.to_owned(),
@@ -94,7 +94,7 @@ fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
 /// Runs `version`.
 ///
 /// # Errors
-/// No server answers; the client's version is printed all the same.
+/// Fails if the output format is unknown or no server responds. In the latter case the client version is still printed.
 pub async fn version(global: &Global, args: &VersionArgs) -> Result<(), Failure> {
     let own = concat!("v", env!("CARGO_PKG_VERSION"));
     let asked = if args.client { None } else { Some(ask(global).await) };
@@ -129,7 +129,7 @@ async fn ask(global: &Global) -> Result<String, Failure> {
 /// Runs `completion`.
 ///
 /// # Errors
-/// Standard output can't be written.
+/// Fails if standard output cannot be written.
 pub fn completion(args: &CompletionArgs) -> Result<(), Failure> {
     use clap_complete::{generate, shells};
     let mut command = crate::Cli::command();
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resources_are_listed_as_kubectl_lists_them() {
+    fn lists_resources_in_kubectl_format() {
         let list = |output: Option<&str>| {
             resources(&ApiResourcesArgs { output: output.map(str::to_owned), no_headers: false, namespaced: None })
         };

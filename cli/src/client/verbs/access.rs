@@ -1,4 +1,4 @@
-//! `token`, `cert`, `auth` and `user`: who may join, who is who, and who may do what.
+//! The `token`, `cert`, `auth` and `user` commands, which manage join tokens, CAs, role bindings and user credentials.
 
 use crate::client::connect::Link;
 use crate::client::duration::parse_timeout;
@@ -18,56 +18,56 @@ use fairlead_server::pki::keeper;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What a token is for.
+/// The kind of process that may join with a token.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Joiner {
-    /// Nodes
+    /// Let agents join as nodes
     Agent,
-    /// Members
+    /// Let servers join as members
     Server,
 }
 
-/// An authority.
+/// Selects one of the cluster's two CAs.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Purpose {
-    /// Servers towards clients, nodes and users
+    /// The CA for API traffic between servers and agents or users
     Client,
-    /// Members among themselves
+    /// The CA for traffic between servers
     Peer,
 }
 
-/// A role.
+/// A role that can be bound to a user or group.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Role {
-    /// Reads
+    /// Read objects
     Viewer,
-    /// Reads and writes
+    /// Read, create, update and delete objects
     Editor,
-    /// Everything
+    /// Full access
     Admin,
 }
 
-/// What somebody wants to do.
+/// A permission that `auth can-i` checks.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Verb {
-    /// See objects
+    /// Read objects
     Read,
-    /// Create, change, delete objects
+    /// Create, update and delete objects
     Write,
-    /// Give roles, change the cluster
+    /// Manage role bindings and the cluster
     Admin,
 }
 
-/// Verbs of `token`.
+/// Subcommands of `token`.
 #[derive(Debug, Subcommand)]
 pub enum TokenVerb {
-    /// Make a token that lets agents or servers join; it is shown this once
+    /// Create a join token for agents or servers; it is printed only once
     Create(TokenArgs),
-    /// List the tokens, without their secrets
+    /// List join tokens, without their secrets
     List,
-    /// Make a token worthless
+    /// Revoke a join token
     Delete {
-        /// Its id
+        /// Token ID, as shown by `fairlead token list`
         id: String,
     },
 }
@@ -75,100 +75,103 @@ pub enum TokenVerb {
 /// Flags of `token create`.
 #[derive(Args, Debug)]
 pub struct TokenArgs {
-    /// Who may join with it
+    /// Kind of process that may join with the token
     #[arg(long, value_enum, default_value = "agent")]
     role: Joiner,
-    /// How long it is good; 0 = until it is deleted
+    /// How long the token is valid, such as 30m or 24h; 0 means that it never expires
     #[arg(long, default_value = "1h", value_parser = parse_timeout)]
     ttl: Duration,
-    /// Good for one who joins
+    /// Allow only one agent or server to join with the token
     #[arg(long)]
     single_use: bool,
-    /// What it is for
+    /// Note to show in `fairlead token list`
     #[arg(long, default_value = "")]
     description: String,
 }
 
-/// Verbs of `cert`.
+/// Subcommands of `cert`.
 #[derive(Debug, Subcommand)]
 pub enum CertVerb {
-    /// Make the authorities and an administrator's configuration for several founders: DIR/ca goes into pki/ca of each
+    /// Create the CAs and an admin client configuration for a new multi-server cluster; copy DIR/ca to pki/ca in each
+    /// initial member's data directory
     Init {
-        /// Folder to make
+        /// Directory to write the CAs and admin.yaml to; created if missing
         dir: PathBuf,
     },
-    /// Show the authorities and the answering server's certificates
+    /// Show the CAs and the certificates of the server that responds
     Status,
-    /// Make a new generation of an authority; it signs from now on, the old one stays trusted
+    /// Create a new generation of a CA to sign all new certificates; older generations stay trusted until retired
     Rotate {
-        /// Which
+        /// CA to rotate
         #[arg(value_enum)]
         authority: Purpose,
     },
-    /// Stop trusting an old generation of an authority
+    /// Stop trusting an old generation of a CA
     Retire {
-        /// Which
+        /// CA that the generation belongs to
         #[arg(value_enum)]
         authority: Purpose,
-        /// Its generation
+        /// Generation to retire, as shown by `fairlead cert status`
         generation: u32,
-        /// Even if certificates that it signed may still be in use
+        /// Retire the generation even if certificates that it signed may still be in use
         #[arg(long)]
         force: bool,
     },
 }
 
-/// Verbs of `auth`.
+/// Subcommands of `auth`.
 #[derive(Debug, Subcommand)]
 pub enum AuthVerb {
-    /// Say who you are and whether you may do something in a namespace; exit code 1 if not
+    /// Check whether you have a permission in a namespace; exits with 1 if you do not
     CanI {
-        /// What
+        /// Permission to check
         #[arg(value_enum)]
         verb: Verb,
-        /// In the whole cluster
+        /// Check the permission cluster-wide instead of in one namespace
         #[arg(short = 'A', long)]
         all_namespaces: bool,
     },
-    /// Say who you are
+    /// Show the identity and groups that you are authenticated as
     Whoami,
-    /// Give user:NAME or group:NAME a role in a namespace (-n), or in the whole cluster
+    /// Grant a role to a user or group, in the namespace given with -n or otherwise cluster-wide
     Bind {
-        /// user:NAME or group:NAME
+        /// User or group, as user:NAME or group:NAME
         subject: String,
-        /// Which role
+        /// Role to grant
         #[arg(long, value_enum)]
         role: Role,
     },
-    /// Take a role away again
+    /// Remove the role of a user or group, in the namespace given with -n or otherwise the cluster-wide one
     Unbind {
-        /// user:NAME or group:NAME
+        /// User or group, as user:NAME or group:NAME
         subject: String,
     },
-    /// List who has which role
+    /// List role bindings
     List,
 }
 
-/// Verbs of `user`.
+/// Subcommands of `user`.
 #[derive(Debug, Subcommand)]
 pub enum UserVerb {
-    /// Make a user's key and certificate and print its client configuration; a role is given by `auth bind`
+    /// Create a key and certificate for a user and print its client configuration; grant access with `fairlead auth
+    /// bind`
     Create(UserArgs),
-    /// Make, list and delete bearer tokens of users: for `kubectl`, for `--token-file`, and for programs without certificates
+    /// Create, list and delete bearer tokens, for use with kubectl, --token-file and programs without a client
+    /// certificate
     #[command(subcommand)]
     Token(UserTokenVerb),
 }
 
-/// Verbs of `user token`.
+/// Subcommands of `user token`.
 #[derive(Debug, Subcommand)]
 pub enum UserTokenVerb {
-    /// Make a user's token; it is shown this once. A role is given by `auth bind`
+    /// Create a bearer token for a user; it is printed only once. Grant access with `fairlead auth bind`
     Create(UserTokenArgs),
-    /// List the tokens, without their secrets
+    /// List bearer tokens, without their secrets
     List,
-    /// Make a token worthless: it is refused at once, and what it watches ends within seconds
+    /// Revoke a bearer token; new requests are rejected immediately and open watches end within seconds
     Delete {
-        /// Its id
+        /// Token ID, as shown by `fairlead user token list`
         id: String,
     },
 }
@@ -176,15 +179,15 @@ pub enum UserTokenVerb {
 /// Flags of `user token create`.
 #[derive(Args, Debug)]
 pub struct UserTokenArgs {
-    /// The user's name
+    /// Name of the user that the token authenticates
     name: String,
-    /// A group it is in; may be given several times
+    /// Group that the user belongs to; can be repeated
     #[arg(long)]
     group: Vec<String>,
-    /// How long it is good: from 1s to 8760h
+    /// How long the token is valid, from 1s to 8760h
     #[arg(long, default_value = "24h", value_parser = parse_timeout)]
     ttl: Duration,
-    /// What it is for
+    /// Note to show in `fairlead user token list`
     #[arg(long, default_value = "")]
     description: String,
 }
@@ -192,16 +195,17 @@ pub struct UserTokenArgs {
 /// Flags of `user create`.
 #[derive(Args, Debug)]
 pub struct UserArgs {
-    /// Its name
+    /// Name of the user
     name: String,
-    /// A group it is in; may be given several times
+    /// Group that the user belongs to; can be repeated
     #[arg(long)]
     group: Vec<String>,
-    /// Life of the certificate
+    /// How long the certificate is valid, such as 720h; 0 means one year
     #[arg(long, default_value = "8760h", value_parser = parse_timeout)]
     ttl: Duration,
 }
 
+/// Returns the command-line spelling of an enum value, which the API also uses.
 fn name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
@@ -219,7 +223,7 @@ fn table(titles: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Result
 /// Runs `token`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if no server responds or the request is rejected.
 pub async fn token(global: &Global, verb: TokenVerb) -> Result<(), Failure> {
     let Session { servers, .. } = global.session()?;
     match verb {
@@ -260,13 +264,14 @@ type Client = AccessClient<Link>;
 /// Runs `cert`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if no server responds, the request is rejected, or `cert init` cannot create its files.
 pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
     if let CertVerb::Init { dir } = &verb {
         let servers = if global.server.is_empty() { vec!["127.0.0.1:7400".to_owned()] } else { global.server.clone() };
         keeper::init(dir, &servers).map_err(|error| Failure::local(error.to_string()))?;
         return print(&format!(
-            "authorities are in {0}/ca: copy it to pki/ca in the data directory of each founder, and keep no other copy\nthe administrator's configuration is {0}/admin.yaml\n",
+            "created the CAs in {0}/ca; copy that directory to pki/ca in the data directory of each initial \
+                 member, and keep no other copy\nwrote the admin client configuration to {0}/admin.yaml\n",
             dir.display()
         ));
     }
@@ -290,7 +295,8 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
             let made = servers.access(request, rotate).await?;
             let (authority, generation) = (name(authority), made.generation);
             print(&format!(
-                "{authority} authority generation {generation} signs now; retire generation {} when all certificates are new\n",
+                "{authority} CA generation {generation} now signs new certificates; retire generation {} once \
+                     all certificates have been renewed\n",
                 generation - 1
             ))
         }
@@ -298,7 +304,7 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
             let request = RetireAuthorityRequest { purpose: name(authority), generation, force };
             let retire = async |mut client: Client, request| client.retire_authority(request).await;
             servers.access(request, retire).await?;
-            print(&format!("{} authority generation {generation} is trusted no longer\n", name(authority)))
+            print(&format!("{} CA generation {generation} is no longer trusted\n", name(authority)))
         }
     }
 }
@@ -306,7 +312,7 @@ pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
 /// Runs `auth`.
 ///
 /// # Errors
-/// [`Failure`]; silent if the answer is no.
+/// Fails if no server responds or the request is rejected. Returns [`Failure::Silent`] if `can-i` is denied.
 pub async fn auth(global: &Global, verb: AuthVerb) -> Result<(), Failure> {
     let Session { servers, namespace, namespace_given } = global.session()?;
     let place = if namespace_given { namespace.clone() } else { String::new() };
@@ -340,12 +346,12 @@ pub async fn auth(global: &Global, verb: AuthVerb) -> Result<(), Failure> {
             if !warning.is_empty() {
                 eprintln!("warning: {warning}");
             }
-            print(&format!("{subject} is {} {}\n", name(role), whole(&place)))
+            print(&format!("granted role {} to {subject} {}\n", name(role), whole(&place)))
         }
         AuthVerb::Unbind { subject } => {
             let request = UnbindRequest { subject: subject.clone(), namespace: place.clone() };
             servers.access(request, async |mut client: Client, request| client.unbind(request).await).await?;
-            print(&format!("{subject} has no role {} any more\n", whole(&place)))
+            print(&format!("removed the role binding of {subject} {}\n", whole(&place)))
         }
         AuthVerb::List => {
             let list = async |mut client: Client, request| client.list_bindings(request).await;
@@ -360,13 +366,13 @@ pub async fn auth(global: &Global, verb: AuthVerb) -> Result<(), Failure> {
 }
 
 fn whole(namespace: &str) -> String {
-    if namespace.is_empty() { "of the whole cluster".to_owned() } else { format!("in namespace {namespace}") }
+    if namespace.is_empty() { "in the whole cluster".to_owned() } else { format!("in namespace {namespace}") }
 }
 
 /// Runs `user`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if no server responds, the request is rejected, or a key cannot be generated.
 pub async fn user(global: &Global, verb: UserVerb) -> Result<(), Failure> {
     let args = match verb {
         UserVerb::Create(args) => args,
@@ -399,7 +405,7 @@ async fn user_token(global: &Global, verb: UserTokenVerb) -> Result<(), Failure>
             };
             let create = async |mut client: Client, request| client.create_user_token(request).await;
             let made = servers.access(request, create).await?;
-            eprintln!("It is good until {} and is shown this once.", made.expires);
+            eprintln!("The token expires at {} and will not be shown again.", made.expires);
             print(&format!("{}\n", made.token))
         }
         UserTokenVerb::List => {

@@ -1,4 +1,4 @@
-//! `apply`: server-side three-way merge of manifests, and waiting until nodes serve them.
+//! The `apply` command: a server-side three-way merge of manifests, optionally waiting until nodes program the result.
 
 use super::manifests::{How, WriteArgs, Writing};
 use super::{DryRun, Subresource};
@@ -9,10 +9,10 @@ use crate::client::{Global, duration, programmed};
 use clap::{Args, ValueEnum};
 use std::time::Duration;
 
-/// What apply can wait for.
+/// Values of `apply --wait`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Until {
-    /// Every live node's kernel serves the change
+    /// Every live node has programmed the change into its kernel
     Programmed,
 }
 
@@ -23,21 +23,21 @@ pub struct ApplyArgs {
     files: Files,
     #[command(flatten)]
     write: WriteArgs,
-    /// Return when every live node's kernel serves the change
+    /// Wait until every live node has programmed the change into its kernel
     #[arg(long, value_enum, value_name = "programmed", num_args = 0..=1, require_equals = true, default_missing_value = "programmed")]
     wait: Option<Until>,
-    /// How long to wait
+    /// Maximum time for --wait, such as 30s or 2m; 0 checks once, and a negative value waits up to a week
     #[arg(long, default_value = "30s", value_parser = duration::parse_wait, allow_hyphen_values = true)]
     timeout: Duration,
-    /// Write only the status
+    /// Write only this subresource of each object
     #[arg(long, value_enum)]
     subresource: Option<Subresource>,
 }
 
-/// Runs it.
+/// Runs `apply`.
 ///
 /// # Errors
-/// All failures.
+/// Returns the failures of all manifests that could not be applied, or a timeout from `--wait`.
 pub async fn run(global: &Global, args: &ApplyArgs) -> Result<(), Failure> {
     let documents = args.files.documents("apply")?;
     let session = global.session()?;

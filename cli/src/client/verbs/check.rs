@@ -1,4 +1,4 @@
-//! `check`: whether the cluster is as it should be, or with --pre this host; if not, why and what to do.
+//! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
 use crate::client::Global;
 use crate::client::check::host::Roles;
@@ -15,43 +15,44 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Time that nodes get to serve the newest revision: what was written just now is no lag.
+/// How long nodes get to program the latest revision, so that a recent write is not reported as lag.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// What a host is to be.
+/// The role that `--pre` checks a host for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Role {
-    /// A member of the cluster
+    /// Check the requirements for running a server
     Server,
-    /// A node
+    /// Check the requirements for running an agent
     Agent,
 }
 
 /// Flags of `check`.
 #[derive(Args, Debug)]
 pub struct CheckArgs {
-    /// Check this host before anything of Fairlead runs here; no cluster is needed
+    /// Check this host before starting Fairlead on it; needs no cluster
     #[arg(long)]
     pre: bool,
-    /// With --pre: what the host is to be [default: both]
+    /// With --pre, the role to check this host for [default: both]
     #[arg(long, value_enum, requires = "pre")]
     role: Option<Role>,
-    /// With --pre: where a server would store [default: /var/lib/fairlead/server]
+    /// With --pre, the server data directory to check [default: /var/lib/fairlead/server]
     #[arg(long, requires = "pre")]
     data_dir: Option<PathBuf>,
-    /// With --pre: the Service range to compare with this host's networks [default: the cluster's, else the one that a server
-    /// here is configured with, else 10.96.0.0/12]
+    /// With --pre, the Service range to check for overlaps with this host's networks [default: the cluster's range,
+    /// else the one in this host's server settings, else 10.96.0.0/12]
     #[arg(long, requires = "pre", value_name = "CIDR[,CIDR]")]
     service_cidr: Option<Cidrs>,
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
 }
 
-/// Runs it.
+/// Runs `check`.
 ///
 /// # Errors
-/// Something is wrong (exit code 1), or nothing could be checked (2).
+/// Returns [`Failure::Silent`] (exit code 1) if a check fails, and [`Failure::NotRun`] (exit code 2) if the checks
+/// could not run.
 pub async fn run(global: &Global, args: &CheckArgs) -> Result<(), Failure> {
     let looked =
         if args.pre { this_host(global, args).await.map(|it| (it, Vec::new())) } else { the_cluster(global).await };
@@ -71,9 +72,9 @@ fn to_json(sections: &[Section], nodes: Vec<Value>) -> Value {
 }
 
 async fn this_host(global: &Global, args: &CheckArgs) -> Result<Vec<Section>, Failure> {
-    // A server is asked only if one was named.
+    // Contact a server only if the user specified one.
     let asked = if global.server.is_empty() && global.config.is_none() {
-        Err("none was named (--server, --config)".to_owned())
+        Err("no server was specified with --server or --config".to_owned())
     } else {
         match global.session() {
             Ok(session) => ask::status_and_skews(&session.servers).await,
@@ -117,7 +118,7 @@ async fn the_cluster(global: &Global) -> Result<(Vec<Section>, Vec<Value>), Fail
     let before = servers.status().await?;
     let revision = before.revision;
     let mut sections = cluster::judge(&ask::cluster(global, servers, before).await?);
-    // Without a leader nobody can say that; what is known is said below.
+    // Ignore a timeout or a missing leader: the node checks below report any remaining lag.
     let _ = servers.wait_programmed(revision, PATIENCE).await;
     let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
     let kernels = servers.dataplane(request).await?.nodes;

@@ -1,4 +1,4 @@
-//! `connectivity test`: each node tries to reach each service, by its agent, and what came is shown.
+//! The `connectivity test` command: has each node's agent connect to each Service and prints the results.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
@@ -13,45 +13,48 @@ use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest, Kind, NodeDataplane,
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Services of one query: an agent has seconds for it.
+/// Maximum number of Services per query, because an agent has only a few seconds to respond.
 const BATCH: usize = 8;
-/// Time that nodes get to serve the newest revision.
+/// How long nodes get to program the latest revision before the test starts.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Verbs of `connectivity`.
+/// Subcommands of `connectivity`.
 #[derive(Debug, Subcommand)]
 pub enum ConnectivityVerb {
-    /// Have every node try every service: ClusterIPs, external addresses and NodePorts by TCP and UDP, hairpins, affinity,
-    /// DNS, and that what nobody serves is refused; exit code 1 if something fails, 2 if nothing could be tried
+    /// Test every Service from every node: ClusterIPs, external IPs and NodePorts over TCP and UDP, hairpin traffic,
+    /// session affinity, DNS, and rejection of traffic that has no endpoint; exits with 1 if a test fails and 2 if the
+    /// tests cannot run
     Test(TestArgs),
 }
 
 /// Flags of `connectivity test`.
 #[derive(Args, Debug)]
 pub struct TestArgs {
-    /// Services, NAME or NAMESPACE/NAME [default: all of the namespace given by -n, or of all namespaces]
+    /// Services to test, as NAME or NAMESPACE/NAME [default: all in the namespace given with -n, else all in the
+    /// cluster]
     service: Vec<String>,
-    /// Only from this node; may be given several times
+    /// Test only from this node; can be repeated
     #[arg(long)]
     node: Vec<String>,
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
-    /// Also write a report in JUnit's form
+    /// Also write a JUnit XML report to this file
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Runs `connectivity test`.
 ///
 /// # Errors
-/// Something fails (exit code 1), or nothing could be tried (2).
+/// Fails with exit code 1 if a test fails or the JUnit report cannot be written, and with [`Failure::NotRun`] (exit
+/// code 2) if the tests could not run.
 pub async fn run(global: &Global, verb: ConnectivityVerb) -> Result<(), Failure> {
     let ConnectivityVerb::Test(args) = verb;
     let matrix = test(global, &args).await.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
     if let Some(file) = &args.junit {
         let written = std::fs::write(file, junit(&matrix));
-        written.map_err(|error| Failure::local(format!("can't write {}: {error}", file.display())))?;
+        written.map_err(|error| Failure::local(format!("failed to write {}: {error}", file.display())))?;
     }
     print(&args.output.choose(|| text(&matrix), || to_json(&matrix))?)?;
     if counts(&matrix).failed == 0 { Ok(()) } else { Err(Failure::Silent) }
@@ -62,15 +65,15 @@ async fn test(global: &Global, args: &TestArgs) -> Result<Matrix, Failure> {
     let services = services(&session, &args.service).await?;
     let status = session.servers.status().await?;
     let mut matrix = nodes(&status, &args.node)?;
-    // Whatever was written just now should be there.
+    // Give nodes time to program recent writes. The test runs even if some still lag.
     let _ = session.servers.wait_programmed(status.revision, PATIENCE).await;
     let live = status.nodes.iter().filter(|node| node.live && !node.server.is_empty());
     let query = ReachQuery {
         services: Vec::new(),
         nodes: live.map(|node| node.name.clone()).collect(),
-        dns: status.members.iter().map(|member| member.dns_address.clone()).filter(|one| !one.is_empty()).collect(),
+        dns: status.members.iter().map(|member| member.dns_address.clone()).filter(|address| !address.is_empty()).collect(),
         domain: status.cluster_domain.clone(),
-        // The server says.
+        // Filled in by the server.
         headless: Vec::new(),
     };
     let asked: Vec<String> = if args.node.is_empty() { vec![String::new()] } else { args.node.clone() };
@@ -81,7 +84,7 @@ async fn test(global: &Global, args: &TestArgs) -> Result<Matrix, Failure> {
             let answered = session.servers.dataplane(request).await?.nodes;
             let expected = matrix.keys().filter(|name| node.is_empty() || *name == node).cloned().collect::<Vec<_>>();
             for name in expected {
-                let answer = answered.iter().find(|one| one.node == name);
+                let answer = answered.iter().find(|entry| entry.node == name);
                 take(matrix.entry(name).or_default(), answer);
             }
         }
@@ -89,7 +92,7 @@ async fn test(global: &Global, args: &TestArgs) -> Result<Matrix, Failure> {
     Ok(matrix)
 }
 
-/// Names of the services to try.
+/// Returns the Services to test as `namespace/name`, after checking that the named ones exist.
 async fn services(session: &Session, named: &[String]) -> Result<Vec<String>, Failure> {
     let mut services = Vec::new();
     for path in named {
@@ -104,15 +107,16 @@ async fn services(session: &Session, named: &[String]) -> Result<Vec<String>, Fa
         services.extend(all.iter().map(|one| format!("{}/{}", one.metadata().namespace, one.metadata().name)));
     }
     if services.is_empty() {
-        return Err(Failure::local("there are no services to try"));
+        return Err(Failure::local("no Services found to test"));
     }
     Ok(services)
 }
 
-/// The nodes that should answer. One whose lease is over is not asked: it is known to be away.
+/// Returns an empty result matrix for the nodes to test from. Nodes whose lease has expired are skipped unless
+/// `requested` names them.
 fn nodes(status: &StatusResponse, wanted: &[String]) -> Result<Matrix, Failure> {
     if let Some(unknown) = wanted.iter().find(|name| status.nodes.iter().all(|node| node.name != **name)) {
-        return Err(Failure::local(format!("there is no node {unknown:?}")));
+        return Err(Failure::local(format!("node {unknown:?} not found")));
     }
     let chosen = status.nodes.iter().filter(|node| match wanted {
         [] => node.live,
@@ -120,23 +124,23 @@ fn nodes(status: &StatusResponse, wanted: &[String]) -> Result<Matrix, Failure> 
     });
     let matrix: Matrix = chosen.map(|node| (node.name.clone(), Tried::default())).collect();
     if matrix.is_empty() {
-        return Err(Failure::local("no node has a live agent: fairlead agent --server HOST:7400 on each node"));
+        return Err(Failure::local("no node has a live agent; run `fairlead agent --server HOST:7400` on each node"));
     }
     Ok(matrix)
 }
 
-/// Adds what a node answered; a problem is said once.
+/// Adds a node's response to its results. Each distinct problem is recorded once.
 fn take(tried: &mut Tried, answered: Option<&NodeDataplane>) {
     let problem = match answered.map(|one| one.answer.as_ref()) {
-        None => Some("its agent is connected to no server".to_owned()),
-        Some(None) => Some("its agent did not answer in time".to_owned()),
+        None => Some("the agent is not connected to any server".to_owned()),
+        Some(None) => Some("the agent did not respond in time".to_owned()),
         Some(Some(DataplaneAnswer { reach: Some(reach), .. })) => {
             tried.results.extend(reach.results.iter().cloned());
-            let many = format!("{} tries were left out: name fewer services", reach.left_out);
+            let many = format!("{} tests were skipped; test fewer Services at a time", reach.left_out);
             (reach.left_out > 0).then_some(many)
         }
         Some(Some(DataplaneAnswer { error, .. })) if !error.is_empty() => Some(error.clone()),
-        Some(Some(_)) => Some("its agent is older and can't try".to_owned()),
+        Some(Some(_)) => Some("the agent is too old to run connectivity tests; upgrade it".to_owned()),
     };
     let fresh = problem.filter(|problem| !tried.problems.contains(problem));
     tried.problems.extend(fresh);
@@ -148,7 +152,7 @@ mod tests {
     use fairlead_proto::v1::{NodeProgress, ReachAnswer, ReachResult};
 
     #[test]
-    fn nodes_that_are_away_are_not_asked_unless_they_are_named() {
+    fn skips_expired_nodes_unless_named() {
         let node = |name: &str, live| NodeProgress { name: name.into(), live, ..NodeProgress::default() };
         let status = StatusResponse { nodes: vec![node("n1", true), node("n2", false)], ..StatusResponse::default() };
         let names = |wanted: &[&str]| {
@@ -157,12 +161,12 @@ mod tests {
         };
         assert_eq!(names(&[]).unwrap(), ["n1"]);
         assert_eq!(names(&["n2"]).unwrap(), ["n2"]);
-        assert!(names(&["n3"]).unwrap_err().text().contains("no node \"n3\""));
+        assert!(names(&["n3"]).unwrap_err().text().contains("node \"n3\" not found"));
         assert!(nodes(&StatusResponse::default(), &[]).is_err());
     }
 
     #[test]
-    fn an_answer_is_taken_and_a_problem_said_once() {
+    fn records_results_and_deduplicates_problems() {
         let mut tried = Tried::default();
         let answer = |answer: DataplaneAnswer| NodeDataplane { node: "n1".into(), answer: Some(answer) };
         let results = vec![ReachResult::default(); 2];
@@ -176,6 +180,6 @@ mod tests {
             take(&mut tried, Some(&answer(DataplaneAnswer::default())));
         }
         assert_eq!(tried.problems.len(), 5, "{:?}", tried.problems);
-        assert!(tried.problems.contains(&"dry-run".to_owned()) && tried.problems[4].contains("older"));
+        assert!(tried.problems.contains(&"dry-run".to_owned()) && tried.problems[4].contains("too old"));
     }
 }

@@ -1,4 +1,5 @@
-//! `config`: looking at and choosing contexts of the configuration file. What others keep in the file stays.
+//! The `config` command: views the client configuration and switches contexts. Fields that other tools store in the
+//! file are preserved.
 
 use crate::client::failure::Failure;
 use crate::client::output::{print, yaml};
@@ -8,43 +9,43 @@ use clap::Subcommand;
 use serde_json::Value;
 use std::path::Path;
 
-/// Verbs of `config`.
+/// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigVerb {
-    /// Show the context in force
+    /// Print the name of the current context
     CurrentContext,
-    /// List the contexts
+    /// List the contexts in the client configuration
     GetContexts {
-        /// Without the line of column titles
+        /// Do not print column headers
         #[arg(long)]
         no_headers: bool,
-        /// name
+        /// Output format: name
         #[arg(short, long)]
         output: Option<String>,
     },
-    /// Choose the context in force
+    /// Set the current context
     #[command(visible_alias = "use")]
     UseContext {
-        /// Its name
+        /// Name of the context
         name: String,
     },
-    /// Show the configuration, without keys
+    /// Print the client configuration with secrets redacted
     View {
-        /// With them
+        /// Do not redact certificates, keys, tokens and passwords
         #[arg(long)]
         raw: bool,
     },
 }
 
-/// Runs it.
+/// Runs `config`.
 ///
 /// # Errors
-/// No configuration file is named, it can't be read or written, or there is no such context.
+/// Fails if no configuration file is specified, the file cannot be read or written, or the context does not exist.
 pub fn run(global: &Global, verb: ConfigVerb) -> Result<(), Failure> {
     let path = global
         .config
         .as_deref()
-        .ok_or_else(|| Failure::local("no configuration file is named: say --config FILE or set FAIRLEAD_CONFIG"))?;
+        .ok_or_else(|| Failure::local("no client configuration specified; pass --config FILE or set FAIRLEAD_CONFIG"))?;
     match verb {
         ConfigVerb::CurrentContext => {
             let file = config::read(path)?;
@@ -67,7 +68,7 @@ pub fn run(global: &Global, verb: ConfigVerb) -> Result<(), Failure> {
     }
 }
 
-/// Secrets of a kubeconfig, hidden in kubectl's words.
+/// Replaces the secrets in a kubeconfig with the placeholders that kubectl uses.
 fn hide_secrets(file: &mut Value) {
     const SECRET: [(&str, &str); 5] = [
         ("certificate-authority-data", "DATA+OMITTED"),
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_not_shown() {
+    fn redacts_secrets() {
         let mut file = serde_json::json!({
             "clusters": [{"cluster": {"server": "https://h:1", "certificate-authority-data": "Q0E="}}],
             "users": [{"name": "me", "user": {"client-key-data": "S0VZ", "token": "secret", "client-key": "key.pem"}}],
@@ -142,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn choosing_a_context_keeps_the_rest_of_the_file() {
+    fn use_context_preserves_other_fields() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("client.yaml");
         let text = "contexts:\n- name: a\n  context: {cluster: one}\n- name: b\n  context: {cluster: two, user: me, namespace: team}\ncurrent-context: a\nusers:\n- name: me\n  user: {token: secret}\n";

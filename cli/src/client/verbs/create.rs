@@ -1,4 +1,4 @@
-//! `create` and `replace`: objects from manifests, and a namespace or a service from flags.
+//! The `create` and `replace` commands. Both take manifests; `create` can also build a Namespace or Service from flags.
 
 use super::expose::{Ports, parse_tcp};
 use super::manifests::{How, WriteArgs, Writing};
@@ -21,62 +21,62 @@ pub struct CreateArgs {
     what: Option<What>,
 }
 
-/// What `create` makes from flags.
+/// The objects that `create` can build from flags.
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Create a namespace
+    /// Create a Namespace
     #[command(visible_alias = "ns")]
     Namespace {
-        /// Its name
+        /// Name of the Namespace
         name: String,
         #[command(flatten)]
         write: WriteArgs,
     },
-    /// Create a service
+    /// Create a Service
     #[command(visible_alias = "svc", subcommand)]
     Service(Type),
 }
 
-/// Types of services.
+/// Subcommands of `create service`, one per Service type.
 #[derive(Debug, Subcommand)]
 enum Type {
-    /// Create a ClusterIP service
+    /// Create a ClusterIP Service
     Clusterip {
         #[command(flatten)]
         common: Common,
-        /// Its address; None = headless
+        /// ClusterIP to assign, or None for a headless Service [default: allocated automatically]
         #[arg(long)]
         clusterip: Option<String>,
     },
-    /// Create a NodePort service
+    /// Create a NodePort Service
     Nodeport {
         #[command(flatten)]
         common: Common,
-        /// The port on every node
+        /// Port to expose on every node [default: allocated automatically]
         #[arg(long)]
         node_port: Option<u16>,
     },
-    /// Create a LoadBalancer service
+    /// Create a LoadBalancer Service
     Loadbalancer {
         #[command(flatten)]
         common: Common,
     },
-    /// Create an ExternalName service
+    /// Create an ExternalName Service
     Externalname {
         #[command(flatten)]
         common: Common,
-        /// The name it stands for
+        /// DNS name that the Service is an alias for
         #[arg(long)]
         external_name: String,
     },
 }
 
-/// Flags of every type.
+/// Flags shared by all Service types.
 #[derive(Args, Debug)]
 struct Common {
-    /// Name of the service; also its selector: app=NAME
+    /// Name of the Service; it selects pods with the label app=NAME
     name: String,
-    /// Port pairs: PORT or PORT:TARGETPORT
+    /// TCP ports, as a comma-separated list of PORT or PORT:TARGETPORT
     #[arg(long, value_delimiter = ',')]
     tcp: Vec<String>,
     #[command(flatten)]
@@ -90,7 +90,7 @@ pub struct ReplaceArgs {
     files: Files,
     #[command(flatten)]
     write: WriteArgs,
-    /// Write only the status
+    /// Write only this subresource of each object
     #[arg(long, value_enum)]
     subresource: Option<Subresource>,
 }
@@ -98,7 +98,7 @@ pub struct ReplaceArgs {
 /// Runs `create`.
 ///
 /// # Errors
-/// All failures.
+/// Fails if the flags are invalid. Otherwise returns the failures of all objects that could not be created.
 pub async fn run(global: &Global, args: CreateArgs) -> Result<(), Failure> {
     let (documents, write) = match args.what {
         None => (args.files.documents("create")?, args.write),
@@ -118,7 +118,7 @@ pub async fn run(global: &Global, args: CreateArgs) -> Result<(), Failure> {
 /// Runs `replace`.
 ///
 /// # Errors
-/// All failures.
+/// Returns the failures of all objects that could not be replaced.
 pub async fn replace(global: &Global, args: &ReplaceArgs) -> Result<(), Failure> {
     let documents = args.files.documents("replace")?;
     let session = global.session()?;
@@ -130,6 +130,7 @@ fn made(value: Value) -> Document {
     Document { value, source: String::new() }
 }
 
+/// Builds the Service manifest for `create service`, and returns it with the write flags.
 fn service(kind: Type) -> Result<(Value, WriteArgs), Failure> {
     let (common, title, extra) = match kind {
         Type::Clusterip { common, clusterip } => {
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn services_are_those_of_kubectl() {
+    fn builds_same_services_as_kubectl() {
         let (value, _) = service(Type::Clusterip { common: common(&["80:8080", "90:http"]), clusterip: None }).unwrap();
         assert_eq!(
             value["spec"],

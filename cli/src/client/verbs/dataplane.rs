@@ -1,4 +1,4 @@
-//! `dataplane`: what the nodes' kernels hold beside what they should hold, asked of their agents.
+//! The `dataplane` command: queries agents for the rules in their kernels and compares them with the desired state.
 
 use crate::client::Global;
 use crate::client::failure::Failure;
@@ -9,22 +9,22 @@ use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneFrontend, DataplaneRequest, DataplaneResponse, NodeDataplane};
 use serde_json::{Value, json};
 
-/// Verbs of `dataplane`.
+/// Subcommands of `dataplane`.
 #[derive(Debug, Subcommand)]
 pub enum DataplaneVerb {
-    /// List what the nodes should serve, beside what their kernels do
+    /// List each node's frontends with their desired backends and the state of the kernel
     List(ListArgs),
-    /// Show what somebody else changed in the nodes' kernels; exit code 1 if there is anything
+    /// Show where the nodes' kernel rules have drifted from the desired state; exits with 1 if they differ
     Diff(DiffArgs),
 }
 
 /// Flags of `dataplane list`.
 #[derive(Args, Debug)]
 pub struct ListArgs {
-    /// Only this node [default: every connected one]
+    /// Query only this node [default: all connected nodes]
     #[arg(long)]
     node: Option<String>,
-    /// table, json, or rules: the rule set as text
+    /// Output format; rules prints the rule set as text
     #[arg(short, long, value_enum, default_value = "table")]
     output: View,
 }
@@ -32,15 +32,15 @@ pub struct ListArgs {
 /// Flags of `dataplane diff`.
 #[derive(Args, Debug)]
 pub struct DiffArgs {
-    /// Only this node [default: every connected one]
+    /// Query only this node [default: all connected nodes]
     #[arg(long)]
     node: Option<String>,
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
 }
 
-/// How to show it.
+/// Output formats of `dataplane list`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum View {
     Table,
@@ -48,10 +48,11 @@ enum View {
     Rules,
 }
 
-/// Runs it.
+/// Runs `dataplane`.
 ///
 /// # Errors
-/// No server answers, or a node can't say; what others said is printed. `diff` fails if there is a difference.
+/// Fails if no server responds, or if a node times out or reports an error; the other nodes' results are still printed.
+/// `diff` also fails if it finds a difference.
 pub async fn run(global: &Global, verb: DataplaneVerb) -> Result<(), Failure> {
     match verb {
         DataplaneVerb::List(args) => list(global, args).await,
@@ -77,31 +78,31 @@ async fn list(global: &Global, args: ListArgs) -> Result<(), Failure> {
 
 async fn diff(global: &Global, args: DiffArgs) -> Result<(), Failure> {
     let request = DataplaneRequest { node: args.node.unwrap_or_default(), diff: true, ..DataplaneRequest::default() };
-    let answer = ask(global, request).await?;
-    print(&args.output.choose(|| differences(&answer), || differences_json(&answer))?)?;
-    let mut troubles = troubles(&answer);
-    let old = answer
+    let response = ask(global, request).await?;
+    print(&args.output.choose(|| differences(&response), || differences_json(&response))?)?;
+    let mut troubles = troubles(&response);
+    let old = response
         .nodes
         .iter()
         .filter(|node| node.answer.as_ref().is_some_and(|answer| answer.diff.is_none() && answer.error.is_empty()));
     troubles
-        .extend(old.map(|node| Failure::local(format!("the agent of node {} is older and can't compare", node.node))));
-    let drifted = answer.nodes.iter().any(|node| count(node) > 0);
+        .extend(old.map(|node| Failure::local(format!("the agent on node {} is too old to compare kernel rules; upgrade it", node.node))));
+    let drifted = response.nodes.iter().any(|node| count(node) > 0);
     if drifted && troubles.is_empty() { Err(Failure::Silent) } else { Failure::all(troubles) }
 }
 
 async fn ask(global: &Global, request: DataplaneRequest) -> Result<DataplaneResponse, Failure> {
     let answer = global.session()?.servers.dataplane(request).await?;
     if answer.nodes.is_empty() {
-        eprintln!("No node is connected.");
+        eprintln!("No nodes are connected.");
     }
     Ok(answer)
 }
 
-/// Why nodes can't say.
+/// Returns a failure for each node that timed out or reported an error.
 fn troubles(response: &DataplaneResponse) -> Vec<Failure> {
     let trouble = |node: &NodeDataplane| match &node.answer {
-        None => Some(Failure::local(format!("node {} did not answer in time", node.node))),
+        None => Some(Failure::local(format!("node {} did not respond in time", node.node))),
         Some(said) if !said.error.is_empty() => Some(Failure::local(format!("node {}: {}", node.node, said.error))),
         Some(_) => None,
     };
@@ -119,12 +120,12 @@ fn differences(response: &DataplaneResponse) -> String {
             continue;
         };
         let what = match diff.count {
-            0 => "holds".to_owned(),
+            0 => "matches".to_owned(),
             1 => "has 1 difference from".to_owned(),
             many => format!("has {many} differences from"),
         };
         text.push_str(&format!(
-            "node {} ({}) {what} what revision {} asks for\n",
+            "node {} ({}) {what} the desired state at revision {}\n",
             node.node, answer.mode, diff.revision
         ));
         text.extend(diff.names.iter().map(|name| format!("  {name}\n")));
@@ -153,7 +154,7 @@ fn differences_json(response: &DataplaneResponse) -> Value {
     json!({"nodes": nodes.collect::<Vec<_>>()})
 }
 
-/// The nodes that could say something.
+/// Returns the name and response of each node that responded without an error.
 fn answers(response: &DataplaneResponse) -> impl Iterator<Item = (&str, &DataplaneAnswer)> {
     response
         .nodes
@@ -185,7 +186,8 @@ fn table(response: &DataplaneResponse) -> String {
     if rows.len() > 1 { Aligner::default().render(&rows) } else { String::new() }
 }
 
-/// Where the kernel leads; an older agent doesn't say.
+/// Returns the KERNEL cell: `same`, the kernel's backends if they have drifted, or `<unknown>` if the agent is too old
+/// to report them.
 fn kernel(frontend: &DataplaneFrontend) -> String {
     match (frontend.observed.is_empty(), frontend.drifted) {
         (true, _) => "<unknown>".to_owned(),
@@ -247,13 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn frontends_as_a_table_and_rules_as_text() {
+    fn renders_frontend_table_and_rules() {
         let frontend = |backends: &[&str]| DataplaneFrontend {
             service: "default/web".into(),
             protocol: "TCP".into(),
             address: "10.96.0.10".into(),
             port: 80,
-            backends: backends.iter().map(|&one| one.to_owned()).collect(),
+            backends: backends.iter().map(|&backend| backend.to_owned()).collect(),
             observed: vec![if backends.is_empty() { "unserved" } else { "10.244.0.1:80" }.to_owned()],
             drifted: backends.is_empty(),
         };
@@ -278,7 +280,7 @@ mod tests {
         assert_eq!(table(&DataplaneResponse::default()), "");
     }
     #[test]
-    fn differences_are_named_and_counted() {
+    fn lists_and_counts_differences() {
         let mut one = node("a", Vec::new(), "");
         let names = vec!["chain services in ip missing or different".to_owned()];
         one.answer.as_mut().unwrap().diff = Some(DataplaneDiff { names, count: 3, revision: 9, settings: Vec::new() });
@@ -287,10 +289,11 @@ mod tests {
         let response = DataplaneResponse { nodes: vec![one, two, NodeDataplane { node: "c".into(), answer: None }] };
         assert_eq!(
             differences(&response),
-            "node a (iptables) has 3 differences from what revision 9 asks for\n  chain services in ip missing or different\n  and 2 more\nnode b (iptables) holds what revision 9 asks for\n"
+            "node a (iptables) has 3 differences from the desired state at revision 9\n  chain services in ip \
+                 missing or different\n  and 2 more\nnode b (iptables) matches the desired state at revision 9\n"
         );
         assert_eq!(differences_json(&response)["nodes"][0]["count"], 3);
         assert_eq!(differences_json(&response)["nodes"][2]["answered"], false);
-        assert_eq!(Failure::all(troubles(&response)).unwrap_err().text(), "error: node c did not answer in time");
+        assert_eq!(Failure::all(troubles(&response)).unwrap_err().text(), "error: node c did not respond in time");
     }
 }

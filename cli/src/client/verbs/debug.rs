@@ -1,5 +1,5 @@
-//! `debug`: what helps others to find out what is wrong, in one file. It goes on where something can't be asked: that is
-//! part of what is wrong.
+//! The `debug` command: writes a support bundle as one JSON file. A query that fails is recorded in the bundle and does
+//! not stop the command, because the failure is useful for diagnosis too.
 
 use crate::client::Global;
 use crate::client::check::nodes;
@@ -17,15 +17,16 @@ use std::path::PathBuf;
 /// Flags of `debug`.
 #[derive(Args, Debug)]
 pub struct DebugArgs {
-    /// File to write; - for standard output [default: fairlead-debug-TIME.json here]
+    /// File to write the bundle to, or - for standard output; the file must not exist [default:
+    /// ./fairlead-debug-TIME.json]
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
 }
 
-/// Runs it.
+/// Runs `debug`.
 ///
 /// # Errors
-/// No server is known or answers, or the file can't be written.
+/// Fails if no server is configured, none returns diagnostics, or the file cannot be written.
 pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
     let session = global.session()?;
     let servers = &session.servers;
@@ -35,7 +36,7 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
     bundle.insert("at".into(), now.strftime("%FT%TZ").to_string().into());
     let asked = servers.diagnose().await;
     if let Some((_, Err(why))) = asked.first().filter(|_| asked.iter().all(|(_, answer)| answer.is_err())) {
-        return Err(Failure::Connection(format!("No server says anything, so there is nothing to write: {why}")));
+        return Err(Failure::Connection(format!("Unable to collect diagnostics from any server, so no bundle was written: {why}")));
     }
     let servers_said: Vec<Value> = asked.into_iter().map(|(address, answer)| server(&address, answer)).collect();
     bundle.insert("servers".into(), servers_said.into());
@@ -59,9 +60,10 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
         to.write_all(text.as_bytes())?;
         to.sync_all()
     };
-    written().map_err(|error: std::io::Error| Failure::local(format!("can't write {}: {error}", file.display())))?;
+    written().map_err(|error: std::io::Error| Failure::local(format!("failed to write {}: {error}", file.display())))?;
     print(&format!(
-        "{} written: names and addresses are in it, and no keys, tokens or contents of objects; look through it before you pass it on\n",
+        "wrote {}; it contains names and addresses but no keys, tokens or object contents. Review it before \
+             sharing.\n",
         file.display()
     ))
 }

@@ -1,4 +1,4 @@
-//! `delete`: by name, by manifest, by selector or all of a kind; by default it returns when the objects are gone.
+//! The `delete` command: deletes objects by name, manifest, selector or kind. By default it waits until they are gone.
 
 use super::watch::{Watch, until};
 use super::{DryRun, wait};
@@ -18,53 +18,55 @@ use tokio::time::Instant;
 /// Flags of `delete`.
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
-    /// KIND[,KIND] NAME…, KIND/NAME…, or KIND with --all or -l
+    /// Objects to delete: KIND[,KIND] NAME…, KIND/NAME…, or KIND with --all or -l
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// All objects of the kind in the namespace
+    /// Delete all objects of the given kinds in the namespace
     #[arg(long)]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Objects with these labels
+    /// Label selector, such as app=web
     #[arg(short = 'l', long)]
     selector: Option<String>,
-    /// Objects with these fields
+    /// Field selector, such as metadata.name=web
     #[arg(long)]
     field_selector: Option<String>,
-    /// An object that isn't there is no failure
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
-    /// Return when the objects are gone
+    /// Wait until the objects are gone
     #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     wait: bool,
-    /// How long to wait; 0 = as long as it takes
+    /// Maximum time to wait, such as 30s or 2m; 0 waits up to a week
     #[arg(long, default_value = "0s", value_parser = duration::parse)]
     timeout: Duration,
-    /// Seconds that a pod is given to end; negative = its own
+    /// Seconds that a pod gets to terminate; a negative value uses the pod's own setting, and 0 counts as 1 without
+    /// --force
     #[arg(long, default_value_t = -1, allow_hyphen_values = true)]
     grace_period: i64,
-    /// A grace period of one second
+    /// Same as --grace-period=1
     #[arg(long)]
     now: bool,
-    /// At once, with no grace period
+    /// Delete immediately, without a grace period
     #[arg(long)]
     force: bool,
-    /// Only try
+    /// Show what would be deleted, without deleting it; --dry-run alone means client
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
-    /// name
+    /// Output format: name
     #[arg(short, long)]
     output: Option<String>,
 }
 
-/// Runs it.
+/// Runs `delete`.
 ///
 /// # Errors
-/// All failures.
+/// Fails if the flags conflict. Otherwise returns the failures of all objects that could not be deleted or were not
+/// gone before the timeout.
 pub async fn run(global: &Global, args: &DeleteArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     args.check(&targets)?;
@@ -104,7 +106,7 @@ pub async fn run(global: &Global, args: &DeleteArgs) -> Result<(), Failure> {
     Failure::all(failures)
 }
 
-/// Deletes one; its uid if it is not gone yet.
+/// Deletes one object and prints the result. Returns the object's UID if it is still terminating.
 async fn one(session: &Session, args: &DeleteArgs, what: (&Shown, Option<i64>)) -> Result<Option<String>, Failure> {
     let (shown, grace) = what;
     let mut going = None;
@@ -129,7 +131,7 @@ async fn one(session: &Session, args: &DeleteArgs, what: (&Shown, Option<i64>)) 
     Ok(going)
 }
 
-/// kubectl's message.
+/// Formats kubectl's message for a deleted object.
 fn message(shown: &Shown, args: &DeleteArgs, grace: Option<i64>) -> String {
     if args.output.as_deref() == Some("name") {
         return shown.path() + "\n";
@@ -148,7 +150,7 @@ fn message(shown: &Shown, args: &DeleteArgs, grace: Option<i64>) -> String {
     )
 }
 
-/// Waits until this very object is gone.
+/// Waits until the object with this UID is gone. A new object with the same name does not delay it.
 async fn gone(session: &Session, what: (&Shown, &str), deadline: Instant) -> Result<(), Failure> {
     let (shown, uid) = what;
     let filter = Filter { namespace: text(&shown.value, "/metadata/namespace").to_owned(), ..Filter::default() };
@@ -193,7 +195,7 @@ impl DeleteArgs {
         Ok(())
     }
 
-    /// Seconds of grace; `None` = the pod's own.
+    /// Returns the grace period in seconds, or `None` to use the pod's own.
     fn grace(&self) -> Result<Option<i64>, Failure> {
         if self.now && self.grace_period != -1 {
             return Err(Failure::local("--now and --grace-period cannot be specified together"));
@@ -204,14 +206,15 @@ impl DeleteArgs {
                 Err(Failure::local("--force and --grace-period greater than 0 cannot be specified together"))
             }
             (_, true) => Ok(Some(0)),
-            // Without --force, 0 is taken as 1, so that nobody loses a pod's last words by accident.
+            // As in kubectl, 0 without --force counts as 1, so that a pod is never force-deleted by accident.
             (0, false) => Ok(Some(1)),
             (..0, false) => Ok(None),
             (period, false) => Ok(Some(period)),
         }
     }
 
-    /// What to delete. Names are not looked up: a delete says itself if there is nothing.
+    /// Returns the objects to delete. Named objects are not fetched first, because the delete request itself reports a
+    /// missing object.
     async fn select(&self, session: &Session, targets: &Targets) -> Result<Selected, Failure> {
         let mut selected = Selected { objects: Vec::new(), failures: Vec::new() };
         if !self.files.filename.is_empty() {
@@ -237,7 +240,7 @@ impl DeleteArgs {
         };
         for resource in &targets.whole {
             let listed = session.list(resource.must_be_stored()?, &filter).await?;
-            // What is rendered goes with what it is rendered from.
+            // Skip derived EndpointSlices: they disappear with the Endpoints that they are rendered from.
             selected.objects.extend(listed.into_iter().filter(|one| !is_rendered(one)));
         }
         Ok(selected)
@@ -249,6 +252,7 @@ fn is_rendered(shown: &Shown) -> bool {
         && manifest::record_of_slice(text(&shown.value, "/metadata/name")).is_some()
 }
 
+/// Builds a stub object that has only a name and namespace.
 fn named(resource: &'static crate::client::kinds::Resource, namespace: &str, name: &str) -> Shown {
     Shown { resource, value: serde_json::json!({"metadata": {"name": name, "namespace": namespace}}) }
 }
@@ -270,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_those_of_kubectl() {
+    fn messages_match_kubectl() {
         let web = named(&SERVICES, "default", "web");
         let says = |shown: &Shown, flags: &[&str]| {
             let args = parse(flags);
@@ -288,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn grace_periods_and_contradictions() {
+    fn resolves_grace_period_and_rejects_conflicting_flags() {
         for (flags, expect) in [
             (&[] as &[&str], Ok(None)),
             (&["--now"], Ok(Some(1))),

@@ -1,8 +1,8 @@
-//! `drain`: pods, or all pods of nodes, get no new connection any more; those they have live until the grace is over. It
-//! returns when every node's kernel acknowledged that.
+//! The `drain` command: stops new connections to pods, or to all pods on a node. Open connections continue until the
+//! grace period ends. The command returns once every node has programmed the change.
 //!
-//! Invariant: success is never said while a kernel may still send new connections there: a lagging node, a silent one that
-//! may run with older rules, or a service that has no other endpoint is named, and the exit code is 1.
+//! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags, a
+//! silent node may still use old rules, or a Service has no other endpoint, it names the cause and exits with 1.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
@@ -18,22 +18,22 @@ use fairlead_proto::v1::{
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Times that a write is tried when somebody else writes the node in between.
+/// Maximum number of attempts to update a node when concurrent writes conflict.
 const ATTEMPTS: u32 = 8;
 
 /// Flags of `drain`.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
-    /// pod NAME…, node NAME…, or pod/NAME and node/NAME
+    /// Pods or nodes to drain: pod NAME…, node NAME…, pod/NAME or node/NAME
     #[arg(value_name = "KIND NAME", required = true)]
     targets: Vec<String>,
-    /// How long open connections may go on; then the pods are gone
+    /// How long open connections may continue before the pods are deleted, such as 30s or 5m; at least 1s is used
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     grace: Duration,
-    /// How long to wait for the nodes
+    /// Maximum time to wait for all nodes to program the change; 0 checks once, and a negative value waits up to a week
     #[arg(long, default_value = "30s", value_parser = duration::parse_wait, allow_hyphen_values = true)]
     timeout: Duration,
-    /// Put drained nodes back into service; pods that ended meanwhile don't come back
+    /// Return drained nodes to service; deleted pods are not restored
     #[arg(long)]
     undo: bool,
 }
@@ -41,10 +41,10 @@ pub struct DrainArgs {
 /// Namespace and name of a pod.
 type PodName = (String, String);
 
-/// Runs it.
+/// Runs `drain`.
 ///
 /// # Errors
-/// All failures; new connections may still go to what was to be drained.
+/// Returns every failure that occurred. After an error, new connections may still reach the pods.
 pub async fn run(global: &Global, args: &DrainArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     let (mut pods, mut nodes) = (Vec::new(), Vec::new());
@@ -55,11 +55,11 @@ pub async fn run(global: &Global, args: &DrainArgs) -> Result<(), Failure> {
         match resource.kind {
             Kind::Pod => pods.push(name.as_str()),
             Kind::Node => nodes.push(name.as_str()),
-            _ => return Err(Failure::local(format!("{} can't be drained: pods and nodes can", resource.plural))),
+            _ => return Err(Failure::local(format!("cannot drain {}: only pods and nodes can be drained", resource.plural))),
         }
     }
     if args.undo && !pods.is_empty() {
-        return Err(Failure::local("a pod that was marked for deletion can't be put back: --undo is for nodes"));
+        return Err(Failure::local("--undo applies only to nodes; a pod that is marked for deletion cannot be restored"));
     }
     let drain = Drain { session: &global.session()?, grace: args.grace };
     if args.undo { drain.undo(&nodes, args.timeout).await } else { drain.run((&pods, &nodes), args.timeout).await }
@@ -74,7 +74,7 @@ impl Drain<'_> {
     async fn run(&self, (pods, nodes): (&[&str], &[&str]), timeout: Duration) -> Result<(), Failure> {
         let mut revision = 0;
         let mut failures = Vec::new();
-        // The marks come first: with one, all of a node's endpoints change at once, and later pods are under it too.
+        // Mark the nodes first: the mark changes all of a node's endpoints at once, and also covers pods created later.
         let mut marked = Vec::new();
         for node in nodes {
             match self.mark(node, true).await {
@@ -98,7 +98,7 @@ impl Drain<'_> {
                     revision = revision.max(at);
                     drained.insert(pod);
                 }
-                // One of a node's that ended meanwhile needs no drain.
+                // A pod that was found through its node and has been deleted since needs no drain.
                 Err(failure) if failure.is_not_found() && !nodes.is_empty() && !pods.contains(&pod.1.as_str()) => {}
                 Err(failure) => failures.push(failure),
             }
@@ -110,7 +110,7 @@ impl Drain<'_> {
             }
         }
         Failure::all(failures)?;
-        print(&format!("drained: no node sends new connections there (revision {revision})\n"))
+        print(&format!("drained: no node sends new connections to the drained pods (revision {revision})\n"))
     }
 
     async fn undo(&self, nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
@@ -121,7 +121,7 @@ impl Drain<'_> {
         programmed::wait(self.session, revision, timeout).await.map(drop)
     }
 
-    /// Marks a node or takes the mark away; the revision at which that is so.
+    /// Sets or clears a node's drain mark. Returns the revision at which the change is in effect.
     async fn mark(&self, name: &str, drained: bool) -> Result<u64, Failure> {
         let key = Key::new(Kind::Node, "", name);
         for attempt in 1.. {
@@ -149,9 +149,9 @@ impl Drain<'_> {
         Ok(pods.iter().map(Object::metadata).map(|one| (one.namespace.clone(), one.name.clone())).collect())
     }
 
-    /// Marks a pod for deletion; the revision at which that is so.
+    /// Marks a pod for deletion. Returns the revision at which the change is in effect.
     async fn end(&self, (namespace, name): &PodName) -> Result<u64, Failure> {
-        // A pod without grace would be gone at once, and its connections with it.
+        // A grace period of 0 would delete the pod immediately and cut its connections.
         let seconds = i64::try_from(self.grace.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX).max(1);
         let request = DeleteRequest {
             key: Some(Key::new(Kind::Pod, namespace.as_str(), name.as_str()).to_wire()),
@@ -163,12 +163,12 @@ impl Drain<'_> {
             WriteEffect::Terminating => {
                 format!("pod/{name} terminating in {namespace} namespace (grace {seconds}s)\n")
             }
-            _ => format!("pod/{name} deleted from {namespace} namespace: no live agent has it to end\n"),
+            _ => format!("pod/{name} deleted from {namespace} namespace immediately: no live agent manages it\n"),
         })?;
         Ok(answer.revision)
     }
 
-    /// Services that have nothing but what was drained.
+    /// Returns a failure for each Service that still sends new connections to a drained pod.
     async fn still_used(&self, drained: &BTreeSet<PodName>) -> Result<Vec<Failure>, Failure> {
         let namespaces: BTreeSet<&String> = drained.iter().map(|(namespace, _)| namespace).collect();
         let mut found = Vec::new();
@@ -184,9 +184,10 @@ impl Drain<'_> {
                 if !pods.is_empty() {
                     let elsewhere = record.is_some_and(|record| record.endpoints.iter().any(|one| one.ready));
                     let place =
-                        if elsewhere && is_local(service) { " on the node that its traffic stays on" } else { "" };
+                        if elsewhere && is_local(service) { " on the same node (its traffic policy is Local)" } else { "" };
                     found.push(Failure::local(format!(
-                        "service {namespace}/{name} has no other ready endpoint{place}: new connections still go to {} until the grace is over",
+                        "service {namespace}/{name} has no other ready endpoint{place}: new connections still \
+                             go to {} until the grace period ends",
                         pods.join(", ")
                     )));
                 }
@@ -209,15 +210,17 @@ fn set_mark(object: &mut Object, drained: bool) {
     }
 }
 
-/// Some of a service's traffic stays on the node that it reaches.
+/// Returns whether the Service's internal or external traffic policy is `Local`.
 fn is_local(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         spec.external_traffic_policy == "Local" || spec.internal_traffic_policy.as_deref() == Some("Local")
     })
 }
 
-/// Drained pods that a service still sends new connections to: it publishes them whatever they are, or it falls back to
-/// them for want of a ready one (KEP-1669), on their node if its traffic stays there.
+/// Returns the drained pods to which a Service still sends new connections.
+///
+/// That happens if the Service publishes not-ready addresses, or if it falls back to terminating endpoints because none
+/// is ready (KEP-1669). With a `Local` traffic policy, the fallback applies per node.
 fn used(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Vec<String> {
     let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
     let ready = |node: Option<&str>| {
@@ -249,21 +252,21 @@ mod tests {
     }
 
     #[test]
-    fn a_service_without_another_endpoint_is_named() {
+    fn reports_drained_pods_that_still_get_traffic() {
         let gone = endpoint("a", "n1", false);
         let silent = Endpoint { serving: false, ..gone.clone() };
         assert_eq!(still("Cluster", &[gone.clone(), endpoint("b", "n2", true)]), [""; 0]);
         assert_eq!(still("Cluster", std::slice::from_ref(&gone)), ["pod a"]);
         assert_eq!(still("Cluster", &[gone.clone(), endpoint("b", "n2", false)]), ["pod a"]);
-        assert_eq!(still("Cluster", &[silent]), [""; 0], "it wouldn't answer: it gets nothing");
+        assert_eq!(still("Cluster", &[silent]), [""; 0], "an endpoint that is not serving gets no traffic");
         assert_eq!(still("Local", &[gone.clone(), endpoint("b", "n2", true)]), ["pod a"]);
         assert_eq!(still("Local", &[gone, endpoint("b", "n1", true)]), [""; 0]);
-        assert_eq!(still("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]), ["pod a"], "published");
-        assert_eq!(still("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "somebody else's");
+        assert_eq!(still("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]), ["pod a"], "published as ready");
+        assert_eq!(still("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "pod c was not drained");
     }
 
     #[test]
-    fn a_mark_comes_and_goes() {
+    fn sets_and_clears_drain_mark() {
         let mut object = Object::from(Node { metadata: Some(ObjectMeta::default()), ..Node::default() });
         let before = object.clone();
         set_mark(&mut object, true);

@@ -1,4 +1,4 @@
-//! `events`: the servers' window of changes as people read it.
+//! The `events` command: prints the servers' recent change history as human-readable events.
 
 use crate::client::Global;
 use crate::client::duration::age;
@@ -15,36 +15,36 @@ use jiff::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// How often `-w` looks.
+/// How often `--watch` polls for new events.
 const LOOK: Duration = Duration::from_millis(500);
 
 /// Flags of `events`.
 #[derive(Args, Debug)]
 pub struct EventsArgs {
-    /// Of one object: KIND/NAME
+    /// Show only the events of this object
     #[arg(long = "for", value_name = "KIND/NAME")]
     of: Option<String>,
-    /// Only of these types: Normal, Warning
+    /// Show only these event types, comma-separated: Normal, Warning
     #[arg(long, value_delimiter = ',')]
     types: Vec<String>,
-    /// In all namespaces, and of objects that have none
+    /// Show events in all namespaces, and those of cluster-scoped objects
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Go on with what happens
+    /// After listing the events, keep printing new ones
     #[arg(short, long)]
     watch: bool,
-    /// Without the line of column titles
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
-    /// json, yaml, name, jsonpath=…, custom-columns=…
+    /// Output format: json, yaml, name, jsonpath=TEMPLATE or custom-columns=SPEC
     #[arg(short, long)]
     output: Option<String>,
 }
 
-/// Runs it.
+/// Runs `events`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if a flag is invalid, no server responds or the request is rejected.
 pub async fn run(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
@@ -60,14 +60,14 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
     loop {
         let mut events = session.events(&namespace, key.as_ref()).await?;
         let newest = events.iter().map(|event| event.revision).max().unwrap_or(0);
-        // The window holds the newest events only: what fell out between two looks is said, not hidden.
+        // Servers return only the newest events. Warn if some were missed between two polls.
         if let Some(oldest) = events
             .iter()
             .map(|event| event.revision)
             .min()
             .filter(|&oldest| last > 0 && oldest > last + 1 && events.len() >= 1000)
         {
-            eprintln!("Warning: more events than can be shown happened before revision {oldest}");
+            eprintln!("Warning: too many events; some before revision {oldest} are not shown");
         }
         events.retain(|event| {
             (event.revision > last || beside.is_news(event))
@@ -89,13 +89,16 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
     }
 }
 
-/// Events of that kind that are remembered: more than servers keep.
+/// Maximum size of [`SeenDriftEvents`]. It exceeds the number of drift events that servers retain.
 const BESIDE: usize = 4_096;
 
-/// Events that are no change of an object and have no revision of their own: several may come at the newest one.
+/// The `DriftRepaired` events that were already printed.
+///
+/// These events change no object and so have no revision of their own. Several can arrive at the latest revision, so
+/// the revision does not show whether one is new.
 #[derive(Default)]
 struct Beside {
-    /// By time, node and message.
+    /// The time, node and message of each event.
     seen: BTreeSet<[String; 3]>,
 }
 
@@ -117,6 +120,7 @@ impl Beside {
     }
 }
 
+/// Parses the `KIND/NAME` value of `--for`.
 fn of(text: &str, namespace: &str) -> Result<Key, Failure> {
     let wrong = || Failure::local("--for must be in resource/name form");
     let targets =
@@ -175,7 +179,7 @@ fn row(event: &HistoryEvent, with_namespace: bool, now: Timestamp) -> Vec<String
     row
 }
 
-/// An object's events as lines of `describe`: type, reason, age, from, message.
+/// Formats an object's events as the `Events` section of `describe`.
 pub fn described(events: &[HistoryEvent], now: Timestamp) -> Vec<String> {
     if events.is_empty() {
         return vec!["Events:\t<none>".to_owned()];
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_and_descriptions() {
+    fn renders_rows_and_describe_lines() {
         let now = "2026-01-01T00:00:09Z".parse().unwrap();
         let mut rows = vec![titles(true)];
         rows.push(row(&event(), true, now));
@@ -221,14 +225,14 @@ mod tests {
     }
 
     #[test]
-    fn one_object_is_named_by_kind_and_name() {
+    fn for_flag_requires_kind_and_name() {
         assert_eq!(of("svc/web", "team").unwrap(), Key::new(Kind::Service, "team", "web"));
         for text in ["web", "svc", "nope/x"] {
             assert!(of(text, "team").is_err(), "{text}");
         }
     }
     #[test]
-    fn repaired_drift_is_news_once_whatever_its_revision() {
+    fn drift_events_are_deduplicated_by_content() {
         let drift = HistoryEvent { reason: "DriftRepaired".into(), ..event() };
         let mut beside = Beside::default();
         assert!(beside.is_news(&drift) && !beside.is_news(&event()));

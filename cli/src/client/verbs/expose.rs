@@ -1,4 +1,4 @@
-//! `expose`: a service from a pod's labels or another service's selector.
+//! The `expose` command: creates a Service from a pod's labels or another Service's selector.
 
 use super::manifests::{How, WriteArgs, Writing};
 use crate::client::Global;
@@ -11,55 +11,55 @@ use fairlead_proto::manifest;
 use fairlead_proto::v1::Kind;
 use serde_json::{Map, Value, json};
 
-/// Ports of a service's manifest.
+/// The `spec.ports` entries of a Service manifest.
 pub type Ports = Vec<Value>;
 
 /// Flags of `expose`.
 #[derive(Args, Debug)]
 pub struct ExposeArgs {
-    /// pod NAME, service NAME, pod/NAME …
+    /// Pod or Service to expose: pod NAME, service NAME or KIND/NAME
     #[arg(value_name = "KIND NAME")]
     target: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// Port of the service [default: the object's ports]
+    /// Port that the Service listens on [default: the exposed object's ports]
     #[arg(long)]
     port: Option<u16>,
-    /// Number or name of the pods' port [default: --port]
+    /// Number or name of the pod port to send traffic to [default: the Service port]
     #[arg(long)]
     target_port: Option<String>,
-    /// TCP, UDP or SCTP [default: the object's, else TCP]
+    /// Protocol: TCP, UDP or SCTP [default: the exposed port's protocol, else TCP]
     #[arg(long)]
     protocol: Option<String>,
-    /// Name of the service [default: the object's]
+    /// Name of the new Service [default: the exposed object's name]
     #[arg(long)]
     name: Option<String>,
-    /// ClusterIP, NodePort, LoadBalancer or ExternalName
+    /// Service type: ClusterIP, NodePort, LoadBalancer or ExternalName [default: ClusterIP]
     #[arg(long = "type")]
     kind: Option<String>,
-    /// Selector, k=v,… [default: the object's]
+    /// Pod selector, as KEY=VALUE,… [default: the pod's labels or the Service's selector]
     #[arg(long)]
     selector: Option<String>,
-    /// Labels of the service, k=v,… [default: the object's]
+    /// Labels for the new Service, as KEY=VALUE,… [default: the exposed object's labels]
     #[arg(short, long)]
     labels: Option<String>,
-    /// Address of the service; None = headless
+    /// ClusterIP to assign, or None for a headless Service [default: allocated automatically]
     #[arg(long)]
     cluster_ip: Option<String>,
-    /// External address of the service
+    /// External IP at which the Service also accepts traffic
     #[arg(long)]
     external_ip: Option<String>,
-    /// None or ClientIP
+    /// Session affinity: None or ClientIP [default: None]
     #[arg(long)]
     session_affinity: Option<String>,
     #[command(flatten)]
     write: WriteArgs,
 }
 
-/// Runs it.
+/// Runs `expose`.
 ///
 /// # Errors
-/// All failures.
+/// Fails if no object is named. Otherwise returns the failures of all objects that could not be exposed.
 pub async fn run(global: &Global, args: &ExposeArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.target)?;
     if args.files.filename.is_empty() && targets.is_empty() {
@@ -105,7 +105,7 @@ async fn one(writing: &Writing<'_>, object: &Shown, args: &ExposeArgs) -> Result
     )
 }
 
-/// The service's manifest.
+/// Builds the manifest of the Service that exposes `object`.
 fn service(object: &Shown, args: &ExposeArgs) -> Result<Value, Failure> {
     let value = &object.value;
     let (selector, what) = match object.resource.kind {
@@ -152,7 +152,7 @@ fn service(object: &Shown, args: &ExposeArgs) -> Result<Value, Failure> {
     Ok(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
 }
 
-/// The service's ports: the one that flags name, else the object's.
+/// Builds the Service's ports from `--port` if it is set, or else from the object's ports.
 fn ports(object: &Shown, args: &ExposeArgs) -> Ports {
     let own: Vec<(i64, String)> = match object.resource.kind {
         Kind::Pod => {
@@ -189,15 +189,15 @@ fn protocol(port: &Value) -> String {
     if protocol.is_empty() { "TCP".to_owned() } else { protocol.to_owned() }
 }
 
-/// A port's number, or its name.
+/// Converts a port to a JSON number if it is numeric, or else to a port name.
 fn port_value(text: &str) -> Value {
     text.parse::<u16>().map_or_else(|_| text.into(), Value::from)
 }
 
-/// A port of `--tcp=PORT[:TARGETPORT]`.
+/// Parses one `--tcp=PORT[:TARGETPORT]` value into a Service port.
 ///
 /// # Errors
-/// Not such a pair.
+/// Fails if the value has another form or `PORT` is not in 1 to 65535.
 pub fn parse_tcp(text: &str) -> Result<Value, Failure> {
     let (port, target) = text.split_once(':').unwrap_or((text, text));
     let number = port.parse::<u16>().ok().filter(|&port| port > 0 && !target.contains(':') && !target.is_empty());
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_becomes_a_service() {
+    fn builds_service_from_pod() {
         let value = exposed(&pod(), &["--name=q", "--port=80"]).unwrap();
         assert_eq!(
             value,
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_be_exposed_says_why() {
+    fn explains_why_object_cannot_be_exposed() {
         let bare = Shown {
             resource: &SERVICES,
             value: json!({"metadata": {"name": "plain"}, "spec": {"ports": [{"port": 80}]}}),

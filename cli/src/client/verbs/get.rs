@@ -1,4 +1,4 @@
-//! `get`: objects as tables or in a format of one's own, once or as they change.
+//! The `get` command: prints objects as tables or in the format chosen with `-o`, once or as they change.
 
 use super::{sort, watch};
 use crate::client::failure::Failure;
@@ -16,65 +16,67 @@ use jiff::Timestamp;
 /// Flags of `get`.
 #[derive(Args, Clone, Debug)]
 pub struct GetArgs {
-    /// KIND[,KIND] [NAME…], or KIND/NAME…
+    /// Objects to show: KIND[,KIND] [NAME…] or KIND/NAME…
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// wide, json, yaml, name, jsonpath=…, jsonpath-file=…, custom-columns=…, custom-columns-file=…
+    /// Output format: wide, json, yaml, name, jsonpath=TEMPLATE, jsonpath-file=FILE, custom-columns=SPEC or
+    /// custom-columns-file=FILE
     #[arg(short, long)]
     output: Option<String>,
-    /// Go on with what changes
+    /// After listing the objects, watch for changes
     #[arg(short, long)]
     pub watch: bool,
-    /// Only what changes from now on
+    /// Watch for changes without listing the objects first
     #[arg(long)]
     pub watch_only: bool,
-    /// With --watch: say what kind of event each is
+    /// When watching, also print the type of each event: ADDED, MODIFIED or DELETED
     #[arg(long)]
     pub output_watch_events: bool,
-    /// In all namespaces
+    /// List objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Only objects with these labels: a=b, a!=b, a in (b,c), a, !a
+    /// Label selector; supports a=b, a!=b, a in (b,c), a and !a
     #[arg(short = 'l', long)]
     selector: Option<String>,
-    /// Only objects with these fields: metadata.name=…, spec.type=… …
+    /// Field selector, such as metadata.name=web or spec.type=NodePort
     #[arg(long)]
     field_selector: Option<String>,
-    /// Show these labels as columns
+    /// Comma-separated label keys to show as extra columns
     #[arg(short = 'L', long, value_delimiter = ',')]
     label_columns: Vec<String>,
-    /// Show all labels
+    /// Show all labels as the last column
     #[arg(long)]
     show_labels: bool,
-    /// Show each object's kind
+    /// Prefix each name with the object's kind
     #[arg(long)]
     show_kind: bool,
-    /// Without the line of column titles
+    /// Do not print column headers
     #[arg(long)]
     pub no_headers: bool,
-    /// Sort by this field, a JSONPath
+    /// Sort by the field at this JSONPath, such as .metadata.name
     #[arg(long, value_name = "PATH")]
     sort_by: Option<String>,
-    /// Objects asked for at once; 0 = all
+    /// Number of objects to fetch per request; 0 fetches all at once
     #[arg(long, default_value_t = CHUNK)]
     chunk_size: u32,
-    /// As they were at this revision of the cluster; see `history`
+    /// Show the named objects as they were at this cluster revision; see `fairlead history`
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     revision: Option<u64>,
-    /// What the server that is asked has, which may be old: needs no quorum
+    /// Read one server's local state, which may be out of date; works without a quorum
     #[arg(long, conflicts_with_all = ["revision", "watch", "watch_only"])]
     stale: bool,
-    /// An object that isn't there is no failure
+    /// Do not fail if an object does not exist
     #[arg(long)]
     ignore_not_found: bool,
 }
 
-/// Runs it.
+/// Runs `get`.
 ///
 /// # Errors
-/// All failures; objects that were found are printed all the same.
+/// Fails if the flags conflict. Otherwise returns the failures of all objects that could not be read, after printing
+/// the others.
 pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let targets = Targets::parse(&args.targets)?;
@@ -91,7 +93,7 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
         return Err(Failure::local("a resource cannot be retrieved by name across all namespaces"));
     }
     if args.revision.is_some() && (targets.named.is_empty() || args.watch || args.watch_only) {
-        return Err(Failure::local("--revision needs objects by name, and is not for watching"));
+        return Err(Failure::local("--revision requires an object name and cannot be combined with --watch or --watch-only"));
     }
     let mut session = global.session()?;
     if args.stale {
@@ -117,7 +119,7 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
 }
 
 impl GetArgs {
-    /// What lists ask for.
+    /// Returns the list filter that the flags describe.
     pub fn filter(&self, session: &Session) -> Filter {
         Filter {
             namespace: if self.all_namespaces { String::new() } else { session.namespace.clone() },
@@ -170,23 +172,23 @@ impl GetArgs {
     }
 }
 
-/// One resource type's table.
+/// The table for one resource type.
 pub struct Table<'a> {
     resource: &'static Resource,
     args: &'a GetArgs,
     wide: bool,
     with_kind: bool,
-    /// Remembers the columns' widths.
+    /// Keeps column widths stable across the batches of a watch.
     pub aligner: Aligner,
 }
 
 impl<'a> Table<'a> {
-    /// An empty table.
+    /// Creates an empty table.
     pub fn new(resource: &'static Resource, args: &'a GetArgs, wide: bool) -> Self {
         Self { resource, args, wide, with_kind: args.show_kind, aligner: Aligner::default() }
     }
 
-    /// The line of titles, if it is wanted.
+    /// Returns the header row, or no rows with `--no-headers`.
     pub fn header(&self) -> Vec<Vec<String>> {
         if self.args.no_headers {
             return Vec::new();
@@ -204,7 +206,7 @@ impl<'a> Table<'a> {
         vec![titles]
     }
 
-    /// An object's line.
+    /// Returns the row for one object.
     pub fn row(&self, object: &Shown, beside: &Beside) -> Vec<String> {
         let value = &object.value;
         let mut row =
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn the_services_table() {
+    fn renders_service_table() {
         assert_eq!(
             table(&SERVICES, &[], false),
             "NAME    TYPE        CLUSTER-IP   EXTERNAL-IP   PORT(S)   AGE\nweb     ClusterIP   10.96.0.10   <none>        80/TCP    <unknown>\nplain   ClusterIP   10.96.0.10   <none>        80/TCP    <unknown>\n"
@@ -280,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_columns_stand_where_kubectl_puts_them() {
+    fn orders_extra_columns_like_kubectl() {
         let text = table(&SERVICES, &["-A", "-L", "app,foo.io/bar", "--show-labels", "--show-kind"], false);
         let lines: Vec<&str> = text.lines().collect();
         assert_eq!(

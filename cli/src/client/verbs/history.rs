@@ -1,4 +1,4 @@
-//! `history`, `diff` and `rollback`: what an object was, as far as the servers' window of events tells.
+//! The `history`, `diff` and `rollback` commands, which work on the past revisions of an object that servers retain.
 
 use crate::client::changes::changes;
 use crate::client::duration::age;
@@ -19,24 +19,25 @@ use fairlead_proto::v1::{
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// Changes of one revision that are shown.
+/// Maximum number of changes listed for one revision.
 const FEW: usize = 4;
-/// Revisions shown at once: servers give a thousand, and the one before the first is needed.
+/// Maximum value of `--limit`. Servers return up to 1,000 revisions, and one is needed as the baseline for the first
+/// row.
 const MOST: i64 = 999;
 
 /// Flags of `history`.
 #[derive(Args, Debug)]
 pub struct HistoryArgs {
-    /// KIND NAME or KIND/NAME
+    /// Object to show, as KIND NAME or KIND/NAME
     #[arg(required = true, value_name = "KIND NAME")]
     object: Vec<String>,
-    /// The newest so many
+    /// Number of most recent revisions to show, from 1 to 999
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=MOST))]
     limit: u32,
-    /// Without the line of column titles
+    /// Do not print column headers
     #[arg(long)]
     no_headers: bool,
-    /// json, yaml, name, jsonpath=…, custom-columns=…: the object at each revision
+    /// Print the object at each revision in this format: json, yaml, name, jsonpath=TEMPLATE or custom-columns=SPEC
     #[arg(short, long)]
     output: Option<String>,
 }
@@ -44,10 +45,10 @@ pub struct HistoryArgs {
 /// Flags of `diff`.
 #[derive(Args, Debug)]
 pub struct DiffArgs {
-    /// KIND NAME or KIND/NAME
+    /// Object to compare, as KIND NAME or KIND/NAME
     #[arg(required = true, value_name = "KIND NAME")]
     object: Vec<String>,
-    /// From one revision to another, or to now
+    /// Revisions to compare: A..B, or A alone to compare with the current object
     #[arg(long, value_name = "A[..B]", value_parser = range)]
     revision: (u64, u64),
 }
@@ -55,38 +56,38 @@ pub struct DiffArgs {
 /// Flags of `rollback`.
 #[derive(Args, Debug)]
 pub struct RollbackArgs {
-    /// KIND NAME or KIND/NAME
+    /// Object to roll back, as KIND NAME or KIND/NAME
     #[arg(required = true, value_name = "KIND NAME")]
     object: Vec<String>,
-    /// What it was at this revision
+    /// Revision to restore; see `fairlead history`
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(u64).range(1..))]
     to_revision: u64,
-    /// server: validate, and keep nothing
+    /// Preview the rollback without saving it; --dry-run alone means server
     #[arg(long, value_enum, default_value_t, num_args = 0..=1, default_missing_value = "server")]
     dry_run: DryRun,
-    /// json, yaml, name, jsonpath=…
+    /// Print the resulting object in this format: json, yaml, name or jsonpath=TEMPLATE
     #[arg(short, long)]
     output: Option<String>,
 }
 
-/// `7..9`; `7` and `7..` are to now, which is 0.
+/// Parses a range such as `7..9`. In `7` and `7..` the end is the current state, which is returned as 0.
 fn range(text: &str) -> Result<(u64, u64), String> {
     let (from, to) = text.split_once("..").unwrap_or((text, ""));
     let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0);
-    let from = number(from).ok_or_else(|| format!("{text:?} is no range of revisions, such as 7..9"))?;
+    let from = number(from).ok_or_else(|| format!("invalid revision range {text:?}; expected A or A..B, such as 7..9"))?;
     let to = if to.is_empty() { Some(0) } else { number(to) };
-    Ok((from, to.ok_or_else(|| format!("{text:?} is no range of revisions, such as 7..9"))?))
+    Ok((from, to.ok_or_else(|| format!("invalid revision range {text:?}; expected A or A..B, such as 7..9"))?))
 }
 
 /// Runs `history`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if the arguments are invalid, no server responds or the request is rejected.
 pub async fn run(global: &Global, args: &HistoryArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
     let (resource, key) = session.one(&args.object)?;
-    // One more: what the first one shown changed.
+    // Fetch one extra revision as the baseline for the first row's changes.
     let request = RevisionsRequest { key: Some(key.to_wire()), limit: args.limit + 1 };
     let answer = session.servers.revisions(request).await?;
     let mut revisions = answer.revisions;
@@ -104,14 +105,14 @@ pub async fn run(global: &Global, args: &HistoryArgs) -> Result<(), Failure> {
     print(&Aligner::default().render(&rows))
 }
 
-/// A line a revision.
+/// Returns one row per revision. `baseline` is the revision before the first, if it is known.
 fn table(before: Option<&ObjectRevision>, revisions: &[ObjectRevision], now: Timestamp) -> Vec<Vec<String>> {
     let mut last: Option<Value> = before.and_then(|one| one.object.as_ref()).map(manifest::render);
     let mut rows = Vec::new();
     for one in revisions {
         let value = one.object.as_ref().map(manifest::render);
         let said = match (&last, &value) {
-            _ if one.time.is_empty() => "as it was before".to_owned(),
+            _ if one.time.is_empty() => "state before the retained history".to_owned(),
             (None, Some(_)) => "created".to_owned(),
             (_, None) => "deleted".to_owned(),
             (Some(old), Some(new)) => few(changes(old, new)),
@@ -134,13 +135,14 @@ fn few(mut changes: Vec<String>) -> String {
     if more > 0 {
         changes.push(format!("and {more} more"));
     }
-    if changes.is_empty() { "nothing that is shown".to_owned() } else { changes.join("; ") }
+    if changes.is_empty() { "no visible changes".to_owned() } else { changes.join("; ") }
 }
 
-/// Runs `diff`: exit code 1 if there is a difference, 2 if that can't be told.
+/// Runs `diff`.
 ///
 /// # Errors
-/// [`Failure`]; silent if there is a difference.
+/// Returns [`Failure::Silent`] (exit code 1) if the revisions differ, and [`Failure::NotRun`] (exit code 2) if they
+/// could not be compared.
 pub async fn diff(global: &Global, args: &DiffArgs) -> Result<(), Failure> {
     let found = differences(global, args).await.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
     if found.is_empty() {
@@ -161,7 +163,7 @@ async fn differences(global: &Global, args: &DiffArgs) -> Result<Vec<String>, Fa
 /// Runs `rollback`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if the object cannot be read at that revision, it changes concurrently, or the write is rejected.
 pub async fn rollback(global: &Global, args: &RollbackArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
     let session = global.session()?;
@@ -175,7 +177,7 @@ pub async fn rollback(global: &Global, args: &RollbackArgs) -> Result<(), Failur
     if let Some(live) = &live {
         keep_addresses(&mut object, live);
     }
-    // Whoever changes it meanwhile is not overwritten.
+    // Use the live revision and UID as preconditions, so that a concurrent change is not overwritten.
     let live = live.as_ref().map(|live| live.metadata());
     if let Some(metadata) = object.metadata_mut() {
         metadata.revision = live.map_or(0, |live| live.revision);
@@ -198,7 +200,8 @@ pub async fn rollback(global: &Global, args: &RollbackArgs) -> Result<(), Failur
     report(Shown { resource, value: manifest::render(&written) }, &done, &format)
 }
 
-/// A service that was created again since has other addresses, which may not change.
+/// Copies the live ClusterIPs into `object` if the Service has been recreated since. The new Service may have different
+/// ClusterIPs, and they are immutable.
 fn keep_addresses(object: &mut Object, live: &Object) {
     let is_another = object.metadata().uid != live.metadata().uid;
     let live = live.as_service().and_then(|service| service.spec.as_ref()).filter(|_| is_another);
@@ -214,7 +217,7 @@ fn keep_addresses(object: &mut Object, live: &Object) {
 }
 
 impl Session {
-    /// The one object that a command line names.
+    /// Parses arguments that must name exactly one object.
     fn one(&self, arguments: &[String]) -> Result<(&'static crate::client::kinds::Resource, Key), Failure> {
         let targets = Targets::parse(arguments)?;
         match targets.named.as_slice() {
@@ -222,15 +225,15 @@ impl Session {
                 let resource = resource.must_be_stored()?;
                 Ok((resource, Key::new(resource.kind, self.namespace.as_str(), name)))
             }
-            _ => Err(Failure::local("exactly one object is needed: KIND NAME")),
+            _ => Err(Failure::local("specify exactly one object, as KIND NAME or KIND/NAME")),
         }
     }
 
-    /// An object as it was at a revision; 0 = now.
+    /// Fetches an object as it was at `revision`, or the current object if `revision` is 0.
     pub async fn at(&self, key: &Key, revision: u64) -> Result<Object, Failure> {
         let request = GetRequest { key: Some(key.to_wire()), at_revision: revision, ..GetRequest::default() };
         let answer = self.servers.get(request).await?;
-        answer.object.ok_or_else(|| Failure::local("the server answered without an object"))
+        answer.object.ok_or_else(|| Failure::local("the server's response contains no object"))
     }
 }
 
@@ -240,7 +243,7 @@ mod tests {
     use fairlead_proto::v1::{Service, ServicePort, ServiceSpec};
 
     #[test]
-    fn ranges_of_revisions() {
+    fn parses_revision_ranges() {
         assert_eq!((range("7..9"), range("7.."), range("7")), (Ok((7, 9)), Ok((7, 0)), Ok((7, 0))));
         for wrong in ["", "..", "0", "a..b", "7..x", "7..0", "-1"] {
             assert!(range(wrong).is_err(), "{wrong}");
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn every_revision_is_a_line() {
+    fn renders_one_row_per_revision() {
         let service = |port| {
             let ports = vec![ServicePort { port, protocol: "TCP".into(), ..ServicePort::default() }];
             Some(Service { spec: Some(ServiceSpec { ports, ..ServiceSpec::default() }), ..Service::default() }.into())
@@ -272,7 +275,7 @@ mod tests {
         let early = ObjectRevision { time: String::new(), ..one(2, service(80)) };
         assert_eq!(
             table(None, std::slice::from_ref(&early), now)[0].join(" "),
-            "2 <unknown> <unknown> as it was before"
+            "2 <unknown> <unknown> state before the retained history"
         );
         assert_eq!(table(Some(&early), &all[1..2], now)[0][3], "spec.ports[0].port: 80 → 81");
         assert_eq!(few((0..6).map(|n| n.to_string()).collect()), "0; 1; 2; 3; and 2 more");

@@ -1,4 +1,4 @@
-//! `kubeconfig`: the client configuration as kubectl and its kin read it, for the servers' HTTPS port.
+//! The `kubeconfig` command: converts the client configuration into a kubeconfig for the servers' HTTPS port.
 
 use crate::client::config::{Target, kubeconfig};
 use crate::client::failure::Failure;
@@ -8,30 +8,31 @@ use clap::Args;
 use serde_json::Value;
 use std::path::PathBuf;
 
-/// Print a configuration for kubectl, with the certificate of the client configuration or the token of --token-file.
+/// Print a kubeconfig for kubectl that uses the client configuration's certificate or the token from --token-file.
 #[derive(Args, Debug)]
 pub struct KubeconfigArgs {
-    /// Where kubectl finds the cluster: a server's HTTPS port, or a balancer before several [default: the first server's host,
-    /// port 7443]
+    /// URL that kubectl connects to: a server's HTTPS port, or a load balancer in front of several [default: port 7443
+    /// on the first server's host]
     #[arg(long, value_name = "URL")]
     url: Option<String>,
-    /// Write it to this file instead, for its owner only
+    /// Write to this file, readable only by its owner, instead of standard output
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
 
-/// The HTTPS port, if nobody says.
+/// The HTTPS port to use when `--url` is not set.
 const PORT: u16 = 7443;
 
-/// Runs it.
+/// Runs `kubeconfig`.
 ///
 /// # Errors
-/// No server is known, or the file can't be written.
+/// Fails if no server is configured, the URL is invalid or would send a token in plaintext, or the file cannot be
+/// written.
 pub fn run(global: &Global, args: &KubeconfigArgs) -> Result<(), Failure> {
     let target = global.target()?;
     let url = match &args.url {
         Some(url) if url.starts_with("https://") || url.starts_with("http://") => url.clone(),
-        Some(url) => return Err(Failure::local(format!("--url {url:?} begins with neither https:// nor http://"))),
+        Some(url) => return Err(Failure::local(format!("invalid --url {url:?}: must start with https:// or http://"))),
         None => url(&target)?,
     };
     let made = checked(&url, &target)?;
@@ -44,14 +45,14 @@ pub fn run(global: &Global, args: &KubeconfigArgs) -> Result<(), Failure> {
 fn checked(url: &str, target: &Target) -> Result<Value, Failure> {
     if target.token.is_some() && url.starts_with("http://") {
         return Err(Failure::local(format!(
-            "a token is never sent in plaintext: give an https:// URL instead of {url}"
+            "a token is never sent in plaintext; use an https:// URL instead of {url}"
         )));
     }
     Ok(kubeconfig(url, target))
 }
 
 fn url(target: &Target) -> Result<String, Failure> {
-    let server = target.servers.first().ok_or_else(|| Failure::local("no server is known"))?;
+    let server = target.servers.first().ok_or_else(|| Failure::local("no server is configured; pass --url or --server"))?;
     let host = server.rsplit_once(':').map_or(server.as_str(), |(host, _)| host);
     let scheme = if target.credentials.is_some() { "https" } else { "http" };
     Ok(format!("{scheme}://{host}:{PORT}"))
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn it_names_the_first_server_and_holds_what_kubectl_needs() {
+    fn uses_first_server_and_embeds_credentials() {
         let held = Credentials { ca: "CA".into(), certificate: "CERT".into(), key: "KEY".into() };
         let made = kubeconfig(&url(&target(Some(held.clone()))).unwrap(), &target(Some(held)));
         assert_eq!(made["clusters"][0]["cluster"]["server"], "https://[fd00::1]:7443");
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_a_user_without_a_certificate() {
+    fn token_replaces_certificate_and_requires_https() {
         let held = Credentials { ca: "CA".into(), ..Credentials::default() };
         let token = UserToken { id: "0123456789".into(), secret: "0f".repeat(16) };
         let target = Target { token: Some(token.clone()), ..target(Some(held)) };

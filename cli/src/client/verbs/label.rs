@@ -1,4 +1,5 @@
-//! `label` and `annotate`: one key at a time, with optimistic concurrency, so that nobody else's change is lost.
+//! The `label` and `annotate` commands. They edit individual keys with optimistic concurrency, so concurrent changes
+//! are not lost.
 
 use super::{DryRun, report, warn};
 use crate::client::failure::Failure;
@@ -13,68 +14,68 @@ use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Input, Object, UpdateRequest, WriteOptions, input};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Attempts against somebody who keeps changing the object.
+/// Maximum number of attempts to update an object when concurrent writes conflict.
 const ATTEMPTS: u32 = 8;
 
 /// Flags of `label` and `annotate`.
 #[derive(Args, Debug)]
 pub struct LabelArgs {
-    /// KIND NAME… or KIND/NAME…, then KEY=VALUE to set and KEY- to remove
+    /// Objects as KIND NAME… or KIND/NAME…, followed by KEY=VALUE to set a key or KEY- to remove one
     #[arg(value_name = "KIND NAME KEY=VALUE")]
     arguments: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// Change what is there already
+    /// Allow replacing the value of an existing key
     #[arg(long)]
     overwrite: bool,
-    /// Show what there is
+    /// Print the current keys and values instead of changing them
     #[arg(long)]
     list: bool,
-    /// All objects of the kind in the namespace
+    /// Select all objects of the given kinds in the namespace
     #[arg(long)]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Objects with these labels
+    /// Label selector, such as app=web
     #[arg(short = 'l', long)]
     selector: Option<String>,
-    /// Objects with these fields
+    /// Field selector, such as metadata.name=web
     #[arg(long)]
     field_selector: Option<String>,
-    /// Only this revision of the object
+    /// Update the object only if this is its current resourceVersion
     #[arg(long, value_name = "REVISION")]
     resource_version: Option<u64>,
-    /// Only try
+    /// Preview the change without saving it; --dry-run alone means client
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client")]
     dry_run: DryRun,
-    /// Print the object: json, yaml, name, jsonpath=…, custom-columns=…
+    /// Print the resulting object in this format: json, yaml, name, jsonpath=TEMPLATE or custom-columns=SPEC
     #[arg(short, long)]
     output: Option<String>,
 }
 
-/// Which of the two maps.
+/// The metadata map that a command edits: [`LABELS`] or [`ANNOTATIONS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Map {
     singular: &'static str,
 }
 
-/// Labels.
+/// Selects `metadata.labels`.
 pub const LABELS: Map = Map { singular: "label" };
-/// Annotations.
+/// Selects `metadata.annotations`.
 pub const ANNOTATIONS: Map = Map { singular: "annotation" };
 
-/// What to do to a map.
+/// The keys to set in and remove from a [`MetadataMap`].
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Edit {
     set: BTreeMap<String, String>,
     remove: BTreeSet<String>,
 }
 
-/// Runs it.
+/// Runs `label` or `annotate`, depending on `map`.
 ///
 /// # Errors
-/// All failures.
+/// Fails if the arguments are invalid. Otherwise returns the failures of all objects that could not be updated.
 pub async fn run(global: &Global, args: &LabelArgs, map: Map) -> Result<(), Failure> {
     let (names, edit) = split(&args.arguments, map)?;
     let targets = Targets::parse(&names)?;
@@ -90,7 +91,7 @@ pub async fn run(global: &Global, args: &LabelArgs, map: Map) -> Result<(), Fail
     }
     let selecting = args.all || args.selector.is_some() || args.field_selector.is_some();
     if !targets.whole.is_empty() && !selecting {
-        // `label svc web x`: what was meant as a key is a name, or the other way round.
+        // For example `label svc a=b`: a kind needs a name, a selector or --all.
         return Err(Failure::local("resource(s) were provided, but no name was specified"));
     }
     for resource in targets.named.iter().map(|(resource, _)| resource).chain(&targets.whole) {
@@ -149,7 +150,7 @@ async fn one(session: &Session, how: (&LabelArgs, Map, &Edit), shown: &Shown) ->
                 warn(&answer.warnings);
                 return report_it(&answer.object.unwrap_or_default());
             }
-            // Somebody wrote in between: look again, unless the command line insists on a revision.
+            // A concurrent write won. Read the object again and retry, unless --resource-version pins the revision.
             Err(failure) if failure.is_conflict() && attempt < ATTEMPTS && args.resource_version.is_none() => {}
             Err(failure) => return Err(failure),
         }
@@ -167,7 +168,7 @@ impl Map {
         if self == LABELS { metadata.labels.clone() } else { metadata.annotations.clone() }
     }
 
-    /// Edits the map; kubectl's word for what happened.
+    /// Applies `edit` to the object's map. Returns kubectl's term for the outcome, such as `labeled` or `not labeled`.
     fn edit(self, object: &mut Object, edit: &Edit, overwrite: bool) -> Result<String, Failure> {
         let old = self.of(object);
         if !overwrite {
@@ -208,7 +209,7 @@ impl Map {
     }
 }
 
-/// Splits names from edits: the first argument that is no name begins the edits.
+/// Splits the arguments into object names and edits. The edits start at the first `KEY=VALUE` or `KEY-`.
 fn split(arguments: &[String], map: Map) -> Result<(Vec<String>, Edit), Failure> {
     let is_edit = |argument: &&String| argument.contains('=') || (argument.ends_with('-') && argument.len() > 1);
     let names: Vec<String> = arguments.iter().take_while(|argument| !is_edit(argument)).cloned().collect();
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_those_of_kubectl() {
+    fn outcomes_match_kubectl() {
         let word = |map, arguments: &[&str]| edited(map, arguments, false).unwrap().0;
         assert_eq!(word(LABELS, &["svc", "web", "x=y"]), "labeled");
         assert_eq!(word(LABELS, &["svc", "web", "app=web"]), "not labeled");
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_are_those_of_kubectl() {
+    fn errors_match_kubectl() {
         let says = |map, arguments: &[&str]| edited(map, arguments, false).unwrap_err().text();
         assert_eq!(
             says(LABELS, &["svc", "web", "app=other"]),

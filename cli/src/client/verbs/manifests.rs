@@ -1,4 +1,4 @@
-//! What apply, create and replace share: flags, and one document's way to the servers.
+//! Flags and write logic shared by the commands that send manifests: `apply`, `create`, `replace` and `expose`.
 
 use super::{DryRun, Subresource, Validate, report, warn};
 use crate::client::Session;
@@ -15,48 +15,48 @@ use fairlead_proto::v1::{
 };
 use serde_json::Value;
 
-/// Flags of verbs that write manifests.
+/// Flags of the commands that write manifests.
 #[derive(Args, Clone, Debug, Default)]
 pub struct WriteArgs {
-    /// Only try
+    /// Preview the change without saving it; --dry-run alone means client
     #[arg(long, value_enum, default_value = "none", num_args = 0..=1, require_equals = true, default_missing_value = "client", value_name = "MODE")]
     pub dry_run: DryRun,
-    /// What to do with fields that Kubernetes' schema doesn't have
+    /// How to treat fields that are not in the Kubernetes schema
     #[arg(long, value_enum, default_value = "strict", num_args = 0..=1, require_equals = true, default_missing_value = "strict", value_name = "MODE")]
     pub validate: Validate,
-    /// Print the object: json, yaml, name, jsonpath=…, custom-columns=…
+    /// Print the resulting object in this format: json, yaml, name, jsonpath=TEMPLATE or custom-columns=SPEC
     #[arg(short, long)]
     pub output: Option<String>,
 }
 
-/// How a document is written.
+/// The kind of write request that is sent for a manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
-    /// Three-way merge, or create.
+    /// Updates the object with a three-way merge, or creates it.
     Apply,
-    /// Must not exist.
+    /// Creates the object, which must not exist.
     Create,
-    /// Must exist.
+    /// Replaces the object, which must exist.
     Replace,
 }
 
-/// One verb's run over documents.
+/// Writes manifests to the servers and prints the result of each.
 pub struct Writing<'a> {
-    /// Servers and namespace.
+    /// The servers and the default namespace.
     pub session: &'a Session,
-    /// How.
+    /// The kind of write request to send.
     pub how: How,
-    /// Flags.
+    /// The dry-run, validation and output flags.
     pub args: &'a WriteArgs,
-    /// Write the status.
+    /// If set, only this subresource is written.
     pub subresource: Option<Subresource>,
 }
 
 impl Writing<'_> {
-    /// Writes every document; the highest revision of them. One that fails doesn't stop the others.
+    /// Writes all documents and returns the highest resulting revision. A rejected document does not stop the others.
     ///
     /// # Errors
-    /// All failures.
+    /// Returns the failures of all documents that could not be written.
     pub async fn all(&self, documents: Vec<Document>) -> Result<u64, Failure> {
         let format = Format::parse(self.args.output.as_deref())?;
         let (mut revision, mut failures) = (0, Vec::new());
@@ -64,7 +64,7 @@ impl Writing<'_> {
             match self.one(&document, &format).await {
                 Ok(reached) => revision = revision.max(reached),
                 Err(failure @ (Failure::Connection(_) | Failure::Silent)) => {
-                    // No other document would fare better.
+                    // The remaining documents would fail in the same way.
                     failures.push(failure);
                     break;
                 }
@@ -98,10 +98,10 @@ impl Writing<'_> {
         Ok(answer.revision)
     }
 
-    /// Sends a manifest.
+    /// Sends one manifest to the servers, without printing anything.
     ///
     /// # Errors
-    /// [`Failure`].
+    /// Fails if no server responds or the write is rejected.
     pub async fn send(&self, value: &Value) -> Result<ObjectResponse, Failure> {
         let input = Some(Input { form: Some(input::Form::ManifestJson(value.to_string())) });
         let options = Some(WriteOptions {
@@ -118,7 +118,8 @@ impl Writing<'_> {
         }
     }
 
-    /// What would be sent, and what it would do, without asking a server to do it.
+    /// Validates a document locally for `--dry-run=client`. Returns the object and the action that a write would
+    /// report. It may read the live object but writes nothing.
     async fn pretend(
         &self,
         document: &Document,
@@ -167,7 +168,7 @@ impl Writing<'_> {
     }
 }
 
-/// True if an apply of the manifest would change the live object.
+/// Returns whether applying the manifest would change the live object.
 fn would_change(live: &Object, value: &Value) -> bool {
     let last: Option<Value> = serde_json::from_str(&live.metadata().last_applied).ok();
     let live = manifest::render(live);

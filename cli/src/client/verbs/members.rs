@@ -1,4 +1,4 @@
-//! `member` and `operator`: who belongs to the cluster, who votes, who leads.
+//! The `member` and `operator` commands, which manage cluster membership, leadership and recovery from quorum loss.
 
 use crate::client::connect::Link;
 use crate::client::failure::Failure;
@@ -13,50 +13,50 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Verbs of `member`.
+/// Subcommands of `member`.
 #[derive(Debug, Subcommand)]
 pub enum MemberVerb {
-    /// List the members, as the server that is asked knows them; needs no leader
+    /// List the members as seen by the server that responds; works without a leader
     List,
-    /// Show how a new server joins
+    /// Print the command that joins a new server to the cluster; changes nothing
     Add {
-        /// Its name
+        /// Name of the new member
         name: String,
     },
-    /// Let a learner that has caught up vote
+    /// Promote a learner that has caught up to a voter
     Promote {
-        /// Its name
+        /// Name of the learner
         name: String,
     },
-    /// Remove a member for good; its id is never given again
+    /// Remove a member permanently; its ID is never reused
     Remove {
-        /// Its name
+        /// Name of the member
         name: String,
     },
-    /// Let a member hand leadership away and not take it
+    /// Move leadership away from a member and keep it from becoming the leader
     Drain {
-        /// Its name
+        /// Name of the member
         name: String,
-        /// Let it lead again
+        /// Allow the member to become the leader again
         #[arg(long)]
         undo: bool,
     },
 }
 
-/// Verbs of `operator`.
+/// Subcommands of `operator`.
 #[derive(Debug, Subcommand)]
 pub enum OperatorVerb {
-    /// Let another member lead
+    /// Transfer leadership to another member
     TransferLeader {
-        /// Its name [default: the voter that has most of the log]
+        /// Name of the new leader [default: the most up-to-date voter]
         name: Option<String>,
     },
-    /// Make a stopped server, the only one left, the only member of the cluster; what the lost ones alone had is lost
+    /// Recover from quorum loss by making a stopped server the only member; writes that it has not received are lost
     Recover {
-        /// Its data directory
+        /// Data directory of the surviving server, which must be stopped
         #[arg(long)]
         data_dir: PathBuf,
-        /// Do it; else only say what would be done
+        /// Perform the recovery; without this flag, only print what would happen
         #[arg(long)]
         yes: bool,
     },
@@ -67,7 +67,7 @@ type Client = MembersClient<Link>;
 /// Runs `member`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if no server responds, the request is rejected, or the name for `member add` is invalid or in use.
 pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
     let Session { servers, .. } = global.session()?;
     match verb {
@@ -97,16 +97,19 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
         MemberVerb::Add { name } => {
             let status = servers.status().await?;
             if status.members.iter().any(|member| member.name == name) {
-                return Err(Failure::local(format!("a member is called {name:?} already: `fairlead member list`")));
+                return Err(Failure::local(format!("member {name:?} already exists; see `fairlead member list`")));
             }
-            // It stands in the command line that is printed.
+            // The name goes unquoted into the shell command printed below.
             if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-                return Err(Failure::local(format!("{name:?} is no name: letters, digits, '-', '_' and '.'")));
+                return Err(Failure::local(format!("invalid member name {name:?}: use only letters, digits, '-', '_' and '.'")));
             }
             let known = status.members.iter().find(|member| member.leader).or(status.members.first());
             let server = known.map(|member| member.grpc_address.clone()).unwrap_or_default();
             print(&format!(
-                "on the new server, with a token of `fairlead token create --role server --single-use` (none with --insecure):\n  fairlead server --name {name} --join {server} --token-file FILE --advertise-peer HOST:7401\nit comes as a learner; when it has caught up: fairlead member promote {name}\n"
+                "Create a join token with `fairlead token create --role server --single-use` (not needed with \
+                     --insecure).\nSave it to FILE on the new server and run there:\n  fairlead server --name \
+                     {name} --join {server} --token-file FILE --advertise-peer HOST:7401\nThe server joins as a \
+                     learner. Once it has caught up, run: fairlead member promote {name}\n"
             ))
         }
         MemberVerb::Promote { name } => {
@@ -127,7 +130,8 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
 /// Runs `operator`.
 ///
 /// # Errors
-/// [`Failure`].
+/// `transfer-leader` fails if no server responds or the request is rejected. `recover` fails if the data directory is
+/// in use or damaged, or, with `--yes`, if another member is still reachable.
 pub async fn operator(global: &Global, verb: OperatorVerb) -> Result<(), Failure> {
     match verb {
         OperatorVerb::TransferLeader { name } => {
@@ -138,35 +142,40 @@ pub async fn operator(global: &Global, verb: OperatorVerb) -> Result<(), Failure
         OperatorVerb::Recover { data_dir, yes } => {
             let looked = recover(&data_dir, true).map_err(|error| Failure::local(error.to_string()))?;
             let alive = looked.lost.iter().find(|member| answers(&member.peer_address));
-            let alive = alive.map(|member| format!("{} answers at {}", member.name, member.peer_address));
+            let alive = alive.map(|member| format!("{} is still reachable at {}", member.name, member.peer_address));
             if yes {
                 if let Some(alive) = &alive {
                     return Err(Failure::local(format!(
-                        "{alive}: stop it for good first, or two clusters go on side by side; nothing was changed"
+                        "{alive}; stop it permanently first, or two separate clusters would be running; \
+                             nothing was changed"
                     )));
                 }
                 recover(&data_dir, false).map_err(|error| Failure::local(error.to_string()))?;
             }
             let (name, revision, unapplied) = (looked.name, looked.revision, looked.unapplied);
             let lost: Vec<String> = looked.lost.into_iter().map(|member| member.name).collect();
-            let lost = if lost.is_empty() { "nobody".to_owned() } else { lost.join(", ") };
+            let lost = if lost.is_empty() { "(none)".to_owned() } else { lost.join(", ") };
             if !yes {
                 let next = match alive {
-                    Some(alive) => format!("{alive}: --yes is refused until it is stopped for good"),
-                    None => "say --yes, with all of them stopped for good".to_owned(),
+                    Some(alive) => format!("{alive}; stop it permanently, then rerun with --yes"),
+                    None => "stop all other members permanently, then rerun with --yes".to_owned(),
                 };
                 return print(&format!(
-                    "{name} at revision {revision}, with {unapplied} later entries in its log that would count\n{lost} would be members no longer, and can't come back; writes that only they had would be lost\nnothing was changed: {next}\n"
+                    "{name} is at revision {revision}; recovery would also commit {unapplied} later entries \
+                         in its log\nthese members would be removed permanently, and writes that only they have \
+                         would be lost: {lost}\nnothing was changed: {next}\n"
                 ));
             }
             print(&format!(
-                "{name} is the only member, at revision {revision} and {unapplied} entries of its log\nstart it as before, then: fairlead member remove NAME for each of {lost}, and let new ones --join\n"
+                "{name} is the only member now, at revision {revision} plus {unapplied} entries from its \
+                     log\nstart it as before, then run `fairlead member remove NAME` for each lost member: \
+                     {lost}\nadd new servers with --join\n"
             ))
         }
     }
 }
 
-/// Somebody takes connections there.
+/// Returns whether `address` accepts TCP connections, waiting up to one second for each address that it resolves to.
 fn answers(address: &str) -> bool {
     let addresses = address.to_socket_addrs().into_iter().flatten();
     addresses.into_iter().any(|address| TcpStream::connect_timeout(&address, Duration::from_secs(1)).is_ok())

@@ -1,4 +1,4 @@
-//! One file a verb (or a few that are one): flags, what it asks of the servers, what it prints.
+//! The client commands. Each module holds one command, or a few related ones, with its flags, requests and output.
 
 pub mod about;
 pub mod access;
@@ -33,20 +33,20 @@ use crate::client::output::{Format, Shown, print};
 use clap::ValueEnum;
 use fairlead_proto::v1::FieldValidation;
 
-/// `--dry-run`.
+/// Values of `--dry-run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {
-    /// Do it
+    /// Make the change
     #[default]
     None,
-    /// Let a server validate and allocate, but keep nothing
+    /// Validate on a server, including address allocation, without saving
     Server,
-    /// Only print what would be sent
+    /// Print the result without sending the write to a server
     Client,
 }
 
 impl DryRun {
-    /// kubectl's suffix of a message.
+    /// Returns the suffix that kubectl appends to a result message in this mode.
     pub fn suffix(self) -> &'static str {
         match self {
             Self::None => "",
@@ -56,22 +56,22 @@ impl DryRun {
     }
 }
 
-/// `--validate`.
+/// Values of `--validate`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Validate {
-    /// Refuse unknown fields
+    /// Reject unknown fields
     #[default]
     #[value(alias = "true")]
     Strict,
-    /// Drop unknown fields and warn
+    /// Drop unknown fields with a warning
     Warn,
-    /// Drop unknown fields
+    /// Drop unknown fields silently
     #[value(alias = "false")]
     Ignore,
 }
 
 impl Validate {
-    /// The wire form.
+    /// Converts to the protobuf [`FieldValidation`] value.
     pub fn to_wire(self) -> i32 {
         let validation = match self {
             Self::Strict => FieldValidation::Strict,
@@ -82,17 +82,18 @@ impl Validate {
     }
 }
 
-/// `--subresource`.
+/// Values of `--subresource`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Subresource {
-    /// The status
+    /// The object's status
     Status,
 }
 
-/// Prints what a verb did to an object: kubectl's message, or the object in a format of one's own.
+/// Prints the result of a write: kubectl's `kind/name action` line by default, or the object itself in the format
+/// chosen with `-o`.
 ///
 /// # Errors
-/// The format fails on it, or standard output can't be written.
+/// Fails if the object cannot be rendered or standard output cannot be written.
 pub fn report(shown: Shown, done: &str, format: &Format) -> Result<(), Failure> {
     match format {
         Format::Table { .. } => print(&format!("{} {done}\n", shown.path())),
@@ -100,7 +101,7 @@ pub fn report(shown: Shown, done: &str, format: &Format) -> Result<(), Failure> 
     }
 }
 
-/// Prints a server's warnings.
+/// Prints each warning to standard error.
 pub fn warn(warnings: &[String]) {
     for warning in warnings {
         eprintln!("Warning: {warning}");

@@ -1,4 +1,4 @@
-//! `snapshot`: backups of the whole state, what is in one, and a new cluster made of one.
+//! The `snapshot` command: saves the cluster state to a file, inspects such a file, or restores a new cluster from it.
 
 use crate::client::connect::Link;
 use crate::client::failure::Failure;
@@ -16,32 +16,33 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Verbs of `snapshot`.
+/// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotVerb {
-    /// Save the whole state into a file; it holds the cluster's keys
+    /// Save the cluster state to a file; keep it secret, because it contains the cluster's private keys
     Save(SaveArgs),
-    /// Check a saved state and say what is in it
+    /// Verify a snapshot file and summarize its contents
     Status {
-        /// The file
+        /// Snapshot file to verify
         file: PathBuf,
-        /// json
+        /// Output format: json
         #[arg(short, long)]
         output: Option<String>,
     },
-    /// Make a member's data directory of a saved state, for a new cluster; on every founder from the same file
+    /// Create the data directory of a new cluster's member from a snapshot; run it with the same file on every initial
+    /// member
     Restore(RestoreArgs),
 }
 
 /// Flags of `snapshot save`.
 #[derive(Args, Debug)]
 pub struct SaveArgs {
-    /// The file
+    /// File to write the snapshot to
     file: PathBuf,
-    /// As the asked server knows it, also without a quorum
+    /// Save one server's local state, which may be out of date; works without a quorum
     #[arg(long)]
     stale: bool,
-    /// Replace the file if it is there
+    /// Overwrite the file if it exists
     #[arg(long)]
     force: bool,
 }
@@ -49,18 +50,18 @@ pub struct SaveArgs {
 /// Flags of `snapshot restore`.
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// The file
+    /// Snapshot file to restore from
     file: PathBuf,
-    /// The data directory to make
+    /// Data directory to create
     #[arg(long)]
     data_dir: PathBuf,
-    /// Name of the member [default: the host's name]
+    /// Name of this member [default: the hostname]
     #[arg(long)]
     name: Option<String>,
-    /// All founders of the new cluster: n1=host:peerport,… [default: this member alone, on 127.0.0.1:7401]
+    /// All initial members of the new cluster, as NAME=HOST:PEERPORT,… [default: only this member, on 127.0.0.1:7401]
     #[arg(long)]
     initial_cluster: Option<String>,
-    /// How far the revision goes beyond the saved one, so that nobody who saw later ones goes back in time
+    /// Amount to add to the snapshot's revision, so that clients that saw later revisions never see it go backwards
     #[arg(long, default_value_t = 1_000_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     bump_revision: u64,
 }
@@ -68,7 +69,7 @@ pub struct RestoreArgs {
 /// Runs `snapshot`.
 ///
 /// # Errors
-/// [`Failure`].
+/// Fails if a file cannot be read or written, the snapshot is invalid, or `save` cannot download it from a server.
 pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
     match verb {
         SnapshotVerb::Save(args) => save(global, &args).await,
@@ -77,7 +78,7 @@ pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
             match output.as_deref() {
                 None => print(&described(&contents)),
                 Some("json") => print(&format!("{:#}\n", as_json(&contents))),
-                Some(other) => Err(Failure::local(format!("output must be json: {other}"))),
+                Some(other) => Err(Failure::local(format!("unsupported output format {other:?}; only json is supported"))),
             }
         }
         SnapshotVerb::Restore(args) => restore(&args).await,
@@ -87,12 +88,12 @@ pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
 async fn save(global: &Global, args: &SaveArgs) -> Result<(), Failure> {
     if args.file.exists() && !args.force {
         return Err(Failure::local(format!(
-            "{} is there already: choose another file, or say --force",
+            "{} already exists; choose another file or pass --force to overwrite it",
             args.file.display()
         )));
     }
     if args.file.exists() && !args.file.is_file() {
-        return Err(Failure::local(format!("{} is no file that could be replaced", args.file.display())));
+        return Err(Failure::local(format!("cannot overwrite {}: not a regular file", args.file.display())));
     }
     let Session { servers, .. } = global.session()?;
     let mut staged = args.file.as_os_str().to_owned();
@@ -121,11 +122,11 @@ async fn receive(servers: &crate::client::connect::Servers, stale: bool, staged:
             return file.sync_all().map_err(|error| unwritable(staged, &error));
         }
     }
-    Err(Failure::local("the server broke off: nothing is saved"))
+    Err(Failure::local("the server ended the snapshot stream early; nothing was saved"))
 }
 
 fn unwritable(path: &Path, error: &io::Error) -> Failure {
-    Failure::local(format!("can't write {}: {error}", path.display()))
+    Failure::local(format!("failed to write {}: {error}", path.display()))
 }
 
 fn checked(path: &Path) -> Result<Contents, Failure> {
@@ -167,7 +168,9 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let restored = backup::restore(&args.file, &args.data_dir, (&name, &founders), args.bump_revision).await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
     print(&format!(
-        "{} is member {name} of a new cluster at revision {revision}\nrestore every other founder from the same file, then start them all with this --name and --initial-cluster; no member of the old cluster may run\n",
+        "restored {} as member {name} of a new cluster at revision {revision}\nrestore every other initial \
+             member from the same file, then start each with the --name and --initial-cluster that it was \
+             restored with; all members of the old cluster must stay stopped\n",
         args.data_dir.display()
     ))
 }

@@ -1,5 +1,5 @@
-//! `--sort-by`: objects in the order of a field. Numbers by value, texts with their digits read as numbers, missing ones
-//! first; equal ones keep their order.
+//! Sorting for `--sort-by`. Numbers sort by value, strings in natural order, and objects without the field come first.
+//! The sort is stable.
 
 use crate::client::failure::Failure;
 use crate::client::jsonpath::Template;
@@ -7,10 +7,10 @@ use crate::client::output::Shown;
 use serde_json::Value;
 use std::cmp::Ordering;
 
-/// Sorts.
+/// Sorts `objects` by the field at the JSONPath `path`.
 ///
 /// # Errors
-/// A wrong path, or one that no object has.
+/// Fails if the path is invalid or no object has the field.
 pub fn by(path: &str, objects: &mut Vec<Shown>) -> Result<(), Failure> {
     let template = Template::parse_relaxed(path).map_err(Failure::Local)?;
     let mut keyed = Vec::new();
@@ -39,7 +39,7 @@ fn compare(a: Option<&Value>, b: Option<&Value>) -> Ordering {
     }
 }
 
-/// "web-2" before "web-10".
+/// Compares strings with runs of digits read as numbers, so that `web-2` sorts before `web-10`.
 fn natural(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a.chars().peekable(), b.chars().peekable());
     loop {
@@ -77,7 +77,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn objects_are_sorted_by_a_field() {
+    fn sorts_objects_by_field() {
         let object = |name: &str, port: Value| Shown {
             resource: &SERVICES,
             value: json!({"metadata": {"name": name}, "spec": {"port": port}}),

@@ -1,4 +1,4 @@
-//! `status`: members, nodes and alarms, as one server knows them; works without a leader.
+//! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
 
 use crate::client::Global;
 use crate::client::duration::human;
@@ -9,21 +9,21 @@ use clap::Args;
 use fairlead_proto::v1::{MemberStatus, NodeProgress, StatusResponse};
 use serde_json::{Value, json};
 
-/// Digits of a digest that a table shows.
+/// Number of hex digits of the state digest that the table shows.
 const DIGITS: usize = 12;
 
 /// Flags of `status`.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// table, json or yaml
+    /// Output format: table, json or yaml
     #[arg(short, long, default_value = "table")]
     output: String,
 }
 
-/// Runs it.
+/// Runs `status`.
 ///
 /// # Errors
-/// No server answers.
+/// Fails if the output format is unknown or no server responds.
 pub async fn run(global: &Global, args: &StatusArgs) -> Result<(), Failure> {
     let render: fn(&StatusResponse) -> Result<String, Failure> = match args.output.as_str() {
         "table" | "wide" | "" => |status| Ok(table(status)),
@@ -39,7 +39,7 @@ pub async fn run(global: &Global, args: &StatusArgs) -> Result<(), Failure> {
     print(&render(&status)?)
 }
 
-/// As `-o json` prints it.
+/// Converts the status to the form that `-o json` prints. Scripts rely on its keys.
 pub(super) fn to_json(status: &StatusResponse) -> Value {
     json!({
         "clusterId": status.cluster_id,
@@ -87,7 +87,7 @@ fn node(node: &NodeProgress) -> Value {
 
 fn table(status: &StatusResponse) -> String {
     let mut text = format!(
-        "Cluster {} at revision {}, machine version {} (asked {}, {})\n\n",
+        "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
         status.cluster_id, status.revision, status.machine_version, status.server, status.version
     );
     let titles = ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "ERROR"];
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn json_has_the_names_that_others_rely_on() {
+    fn json_keys_are_stable() {
         let value = to_json(&status());
         assert_eq!((&value["members"][0]["name"], &value["members"][0]["leader"]), (&json!("n1"), &json!(true)));
         assert_eq!(
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_shows_members_nodes_and_alarms() {
+    fn table_shows_members_nodes_and_alarms() {
         let text = table(&status());
         assert!(text.contains("n1       true     true    3      9         7          abababababab"), "{text}");
         assert!(text.contains("node-1   true   6              1     iptables"), "{text}");

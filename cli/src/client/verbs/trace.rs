@@ -1,4 +1,5 @@
-//! `trace`: a packet's way through a node, rule by rule, from our intent and from what its kernel really holds.
+//! The `trace` command: follows a packet through a node rule by rule, in both the desired rules and the kernel's actual
+//! rules.
 
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
@@ -10,27 +11,27 @@ use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest, Kind, TraceAnswer, T
 use serde_json::{Value, json};
 use std::net::IpAddr;
 
-/// Shares closer than this are equal.
+/// Traffic shares that differ by less than this are treated as equal.
 const SHARE: f64 = 1e-6;
 
 /// Flags of `trace`.
 #[derive(Args, Debug)]
 pub struct TraceArgs {
-    /// Where the packet comes from: an address, a pod as NAMESPACE/NAME, or a node
+    /// Source of the packet: an IP address, a pod as NAMESPACE/NAME, or a node name
     from: String,
-    /// Where it goes, DST:PORT[/tcp|udp|sctp]: an address ([…] around IPv6) or a service as NAMESPACE/NAME; its port by
-    /// number or by name
+    /// Destination as DST:PORT[/tcp|udp|sctp]. DST is an IP address (IPv6 in brackets) or a Service as NAME or
+    /// NAMESPACE/NAME; PORT is a number or a Service port name; the protocol defaults to tcp
     #[arg(value_name = "DST:PORT/PROTO")]
     to: String,
-    /// The node that it passes [default: that of the pod, or the node that it comes from]
+    /// Node to trace the packet on [default: the source pod's node, or the source node]
     #[arg(long)]
     node: Option<String>,
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
 }
 
-/// What a command line names as the destination.
+/// The parsed `DST:PORT/PROTO` argument.
 #[derive(Debug, PartialEq)]
 struct To {
     host: String,
@@ -38,28 +39,28 @@ struct To {
     protocol: &'static str,
 }
 
-/// A packet's way, and what made it so.
+/// The result of a trace, with the context needed to print it.
 struct Told {
     node: String,
     query: TraceQuery,
     answer: DataplaneAnswer,
     trace: TraceAnswer,
-    /// Revisions of the service and of its endpoints.
+    /// The revisions of the matched Service and of its Endpoints, if both could be read.
     made_by: Option<(u64, u64)>,
 }
 
-/// Runs it.
+/// Runs `trace`.
 ///
 /// # Errors
-/// The packet makes no sense, or the node can't say.
+/// Fails if the source or destination cannot be resolved, or the node does not return a trace.
 pub async fn run(global: &Global, args: &TraceArgs) -> Result<(), Failure> {
     let to = To::parse(&args.to)?;
     let session = global.session()?;
     let (sources, home) = source(&session, &args.from).await?;
     let (destinations, port) = destination(&session, &to).await?;
-    let node = args.node.clone().or(home).ok_or_else(|| Failure::local("say which node it passes: --node NAME"))?;
+    let node = args.node.clone().or(home).ok_or_else(|| Failure::local("cannot determine which node to trace on; pass --node NAME"))?;
     let (source, destination) = pair(&sources, &destinations)
-        .ok_or_else(|| Failure::local(format!("{} and {} have no address of one family", args.from, to.host)))?;
+        .ok_or_else(|| Failure::local(format!("{} and {} have no IP family in common", args.from, to.host)))?;
     let query = TraceQuery {
         source: source.to_string(),
         destination: destination.to_string(),
@@ -74,10 +75,10 @@ async fn ask(session: &Session, node: String, query: TraceQuery) -> Result<Told,
     let request = DataplaneRequest { node: node.clone(), trace: Some(query.clone()), ..DataplaneRequest::default() };
     let answers = session.servers.dataplane(request).await?.nodes;
     let answer = answers.into_iter().find_map(|one| one.answer);
-    let mut answer = answer.ok_or_else(|| Failure::local(format!("node {node} did not answer in time")))?;
+    let mut answer = answer.ok_or_else(|| Failure::local(format!("node {node} did not respond in time")))?;
     let Some(trace) = answer.trace.take() else {
         return Err(Failure::local(match answer.error.as_str() {
-            "" => format!("the agent of node {node} is older and can't trace"),
+            "" => format!("the agent on node {node} is too old to trace packets; upgrade it"),
             error => format!("node {node}: {error}"),
         }));
     };
@@ -94,7 +95,7 @@ async fn ask(session: &Session, node: String, query: TraceQuery) -> Result<Told,
 
 impl To {
     fn parse(text: &str) -> Result<Self, Failure> {
-        let wrong = || Failure::local(format!("{text:?} is not DST:PORT or DST:PORT/PROTO, as in default/web:80/tcp"));
+        let wrong = || Failure::local(format!("invalid destination {text:?}: expected DST:PORT or DST:PORT/PROTO, such as default/web:80/tcp"));
         let (rest, protocol) = match text.rsplit_once('/') {
             Some((rest, last)) if !last.contains(':') => {
                 let known = ["TCP", "UDP", "SCTP"].into_iter().find(|known| known.eq_ignore_ascii_case(last));
@@ -112,7 +113,7 @@ impl To {
     }
 }
 
-/// Addresses that a packet may come from, and the node where that is.
+/// Resolves the source argument to its IP addresses and, if known, the node that it is on.
 async fn source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<String>), Failure> {
     if let Ok(address) = from.parse() {
         return Ok((vec![address], None));
@@ -135,16 +136,16 @@ async fn source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<St
     };
     let addresses: Vec<IpAddr> = texts.iter().filter_map(|text| text.parse().ok()).collect();
     if addresses.is_empty() {
-        return Err(Failure::local(format!("{what} {from} has no address yet")));
+        return Err(Failure::local(format!("{what} {from} has no IP address yet")));
     }
     Ok((addresses, home.filter(|node| !node.is_empty())))
 }
 
-/// Addresses that it may go to, and the port.
+/// Resolves the destination to its IP addresses and port number.
 async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), Failure> {
     let number = to.port.parse::<u16>().ok().filter(|port| *port != 0);
     if let Ok(address) = to.host.parse() {
-        let port = number.ok_or_else(|| Failure::local(format!("{:?} is not a port from 1 to 65535", to.port)))?;
+        let port = number.ok_or_else(|| Failure::local(format!("{:?} is not a port number from 1 to 65535", to.port)))?;
         return Ok((vec![address], port));
     }
     let (namespace, name) = to.host.split_once('/').unwrap_or((session.namespace.as_str(), &to.host));
@@ -157,19 +158,19 @@ async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), F
     let addresses: Vec<IpAddr> = spec.cluster_ips.iter().filter_map(|text| text.parse().ok()).collect();
     if addresses.is_empty() {
         return Err(Failure::local(format!(
-            "service {namespace}/{name} has no ClusterIP: trace to the address of one of its pods"
+            "service {namespace}/{name} has no ClusterIP; trace to the address of one of its pods instead"
         )));
     }
     Ok((addresses, port))
 }
 
-/// The first of both that are of one family.
+/// Returns the first source and destination that are in the same IP family.
 fn pair(sources: &[IpAddr], destinations: &[IpAddr]) -> Option<(IpAddr, IpAddr)> {
     let ways = sources.iter().flat_map(|source| destinations.iter().map(move |destination| (*source, *destination)));
     ways.into_iter().find(|(source, destination)| source.is_ipv4() == destination.is_ipv4())
 }
 
-/// Both lead to the same ends with the same shares.
+/// Returns whether the desired rules and the kernel's rules give the same outcomes with the same traffic shares.
 fn agree(trace: &TraceAnswer) -> bool {
     let none = Traced::default();
     let (intent, kernel) = (trace.intent.as_ref().unwrap_or(&none), trace.kernel.as_ref().unwrap_or(&none));
@@ -185,33 +186,33 @@ fn text(told: &Told) -> String {
     let host = |text: &str| if text.contains(':') { format!("[{text}]") } else { text.to_owned() };
     let to = format!("{}:{}", host(&query.destination), query.port);
     let mut text = format!(
-        "{} {} -> {to} on node {node} ({}, serves revision {})\n",
+        "{} {} -> {to} on node {node} ({}, applied revision {})\n",
         query.protocol.to_ascii_lowercase(),
         query.source,
         answer.mode,
         answer.revision
     );
     match (trace.service.as_str(), made_by) {
-        ("", _) => text.push_str("No service has this address.\n"),
+        ("", _) => text.push_str("No Service has this address.\n"),
         (service, Some((own, endpoints))) => text
-            .push_str(&format!("Service {service} is of revision {own}, its endpoints are of revision {endpoints}.\n")),
-        (service, None) => text.push_str(&format!("Service {service}, which the servers no longer have.\n")),
+            .push_str(&format!("Service {service} is at revision {own}; its endpoints are at revision {endpoints}.\n")),
+        (service, None) => text.push_str(&format!("Service {service} matched, but it or its endpoints could not be read from the servers.\n")),
     }
     if !answer.error.is_empty() {
-        text.push_str(&format!("The kernel refuses the newest rules: {}\n", answer.error));
+        text.push_str(&format!("The kernel rejected the latest rules: {}\n", answer.error));
     }
     let none = Traced::default();
     let kernel = trace.kernel.as_ref().unwrap_or(&none);
     if agree(trace) {
-        text.push_str(&format!("\nFrom the kernel, which does what revision {} intends:\n", trace.revision));
+        text.push_str(&format!("\nPath through the kernel rules, which matches the desired state at revision {}:\n", trace.revision));
         way(kernel, &to, &mut text);
     } else {
-        text.push_str(&format!("\nFrom our intent, revision {}:\n", trace.revision));
+        text.push_str(&format!("\nDesired path at revision {}:\n", trace.revision));
         way(trace.intent.as_ref().unwrap_or(&none), &to, &mut text);
-        text.push_str("\nFrom what the kernel holds:\n");
+        text.push_str("\nActual path through the kernel rules:\n");
         way(kernel, &to, &mut text);
         text.push_str(&format!(
-            "\nThe kernel does not do what is intended. Next: fairlead dataplane diff --node {node}\n"
+            "\nThe kernel rules differ from the desired state. Next: fairlead dataplane diff --node {node}\n"
         ));
     }
     text
@@ -227,11 +228,11 @@ fn way(traced: &Traced, to: &str, text: &mut String) {
     }
     for end in &traced.ends {
         let place = match end.verdict.as_str() {
-            "reaches" if end.destination == to => format!("goes on to {to}: no rule of ours rewrites it"),
+            "reaches" if end.destination == to => format!("continues to {to}: no Fairlead rule rewrites it"),
             "reaches" => format!("reaches {}", end.destination),
-            "rejected" => "is refused".to_owned(),
+            "rejected" => "is rejected".to_owned(),
             "dropped" => "is dropped".to_owned(),
-            _ => "is not known: a rule that isn't ours decides".to_owned(),
+            _ => "unknown: decided by a rule that Fairlead does not manage".to_owned(),
         };
         let mask = if end.masqueraded { ", with the node's address as its source" } else { "" };
         text.push_str(&format!("  {:>5}  {place}{mask}\n", percent(end.share)));
@@ -277,7 +278,7 @@ mod tests {
     use fairlead_proto::v1::{TraceEnd, TraceStep};
 
     #[test]
-    fn destinations_are_host_port_and_protocol() {
+    fn parses_destination() {
         for (text, host, port, protocol) in [
             ("10.96.0.10:80", "10.96.0.10", "80", "TCP"),
             ("10.96.0.10:53/udp", "10.96.0.10", "53", "UDP"),
@@ -295,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_one_family_are_paired() {
+    fn pairs_addresses_of_same_family() {
         let ips = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>();
         let (source, destination) = pair(&ips(&["fd00::1", "10.0.0.1"]), &ips(&["10.96.0.1"])).unwrap();
         assert_eq!((source.to_string(), destination.to_string()), ("10.0.0.1".into(), "10.96.0.1".into()));
@@ -315,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_break_shows_both_ways_and_what_to_do() {
+    fn mismatch_shows_both_paths_and_next_step() {
         let query = TraceQuery {
             source: "10.244.0.1".into(),
             destination: "10.96.0.10".into(),
@@ -333,22 +334,25 @@ mod tests {
         let said = text(&told);
         assert_eq!(
             said,
-            "tcp 10.244.0.1 -> 10.96.0.10:80 on node n1 (nftables, serves revision 60)\nService default/web is of revision 12, its endpoints are of revision 57.\n\nFrom the kernel, which does what revision 60 intends:\n   100%  nat prerouting / services\n           RULE\n           => found\n   100%  reaches 10.244.1.2:8080\n"
+            "tcp 10.244.0.1 -> 10.96.0.10:80 on node n1 (nftables, applied revision 60)\nService default/web \
+                 is at revision 12; its endpoints are at revision 57.\n\nPath through the kernel rules, which \
+                 matches the desired state at revision 60:\n   100%  nat prerouting / services\n           RULE\n           \
+                 => found\n   100%  reaches 10.244.1.2:8080\n"
         );
         assert_eq!(to_json(&told)["agree"], true);
         told.trace.kernel = Some(traced("reaches", "10.96.0.10:80", 1.0));
         let said = text(&told);
         for part in [
-            "From our intent, revision 60:",
-            "From what the kernel holds:",
-            "goes on to 10.96.0.10:80: no rule",
+            "Desired path at revision 60:",
+            "Actual path through the kernel rules:",
+            "continues to 10.96.0.10:80: no Fairlead rule",
             "Next: fairlead dataplane diff --node n1",
         ] {
             assert!(said.contains(part), "{part}: {said}");
         }
         assert_eq!(to_json(&told)["agree"], false);
         told.trace.kernel = Some(traced("reaches", "10.244.1.2:8080", 0.5));
-        assert!(!agree(&told.trace), "shares count");
+        assert!(!agree(&told.trace), "different shares are a mismatch");
         assert_eq!((percent(1.0 / 3.0).as_str(), percent(0.5).as_str()), ("33.3%", "50%"));
     }
 }

@@ -1,4 +1,4 @@
-//! `wait`: until objects are as asked, all conditions of all objects, or the time is over.
+//! The `wait` command: waits until every selected object meets every condition, or the timeout expires.
 
 use super::watch::{Watch, until};
 use crate::client::failure::Failure;
@@ -21,50 +21,52 @@ use tokio::time::Instant;
 /// Flags of `wait`.
 #[derive(Args, Debug)]
 pub struct WaitArgs {
-    /// KIND NAME…, KIND/NAME…, or KIND with --all or -l
+    /// Objects to wait for: KIND NAME…, KIND/NAME…, or KIND with --all or -l
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// condition=TYPE[=VALUE], delete, create, jsonpath={PATH}[=VALUE] or programmed; several must all hold
+    /// Condition to wait for: condition=TYPE[=VALUE], delete, create, jsonpath={PATH}[=VALUE] or programmed; repeat it
+    /// to wait for several in order
     #[arg(long = "for", value_name = "CONDITION")]
     conditions: Vec<String>,
-    /// How long; 0 = look once, negative = a week
+    /// Maximum time to wait, such as 30s or 2m; 0 checks once, and a negative value waits up to a week
     #[arg(long, default_value = "30s", value_parser = duration::parse_wait, allow_hyphen_values = true)]
     timeout: Duration,
-    /// All objects of the kind in the namespace
+    /// Select all objects of the given kinds in the namespace
     #[arg(long)]
     all: bool,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Objects with these labels
+    /// Label selector, such as app=web
     #[arg(short = 'l', long)]
     selector: Option<String>,
-    /// Objects with these fields
+    /// Field selector, such as metadata.name=web
     #[arg(long)]
     field_selector: Option<String>,
 }
 
-/// What to wait for.
+/// A parsed `--for` value.
 #[derive(Debug)]
 enum Condition {
-    /// A condition of the status has this value.
+    /// The status condition of this type (first field) has this value (second field).
     Status(String, String),
-    /// The object is gone.
+    /// The object does not exist.
     Delete,
-    /// The object is there.
+    /// The object exists.
     Create,
-    /// A path gives this value, or any.
+    /// The JSONPath yields this value, or any value if `None`.
     Path(Template, Option<String>),
-    /// Every live node's kernel serves the object.
+    /// Every live node has programmed the object into its kernel.
     Programmed,
 }
 
-/// Runs it.
+/// Runs `wait`.
 ///
 /// # Errors
-/// All failures, time-outs among them.
+/// Fails if the arguments are invalid or select nothing. Otherwise returns the failures of all objects, including
+/// timeouts.
 pub async fn run(global: &Global, args: &WaitArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     if args.conditions.is_empty() {
@@ -138,7 +140,7 @@ impl WaitArgs {
     }
 }
 
-/// One object that is waited for.
+/// Waits for conditions on one object.
 struct Waiting<'a> {
     session: &'a Session,
     resource: &'static Resource,
@@ -189,7 +191,8 @@ impl Waiting<'_> {
         .await
     }
 
-    /// Waits for the kernels of the object as it is now; for a service, of its endpoints too.
+    /// Waits until every live node has programmed the object's current revision. For a Service, that includes its
+    /// Endpoints.
     async fn programmed(&self) -> Result<bool, Failure> {
         let mut revision = self.session.object(self.key).await?.metadata().revision;
         if self.key.kind == Kind::Service {
@@ -216,7 +219,7 @@ impl Waiting<'_> {
     }
 }
 
-/// kubectl's sentence for a time-out.
+/// Returns kubectl's error for a wait that timed out.
 pub fn timed_out(resource: &Resource, name: &str) -> Failure {
     Failure::local(format!("timed out waiting for the condition on {}/{name}", resource.plural))
 }
@@ -242,7 +245,7 @@ fn parse(given: &str) -> Result<Condition, Failure> {
     }
 }
 
-/// `{PATH}` or `{PATH}=VALUE`; an equals sign within the braces belongs to the path.
+/// Parses `{PATH}` or `{PATH}=VALUE`. An equals sign inside the braces is part of the path.
 fn path(text: &str) -> Result<Condition, Failure> {
     let end = if text.trim_start().starts_with('{') {
         text.rfind('}').map_or(text.len(), |at| at + 1)
@@ -263,7 +266,7 @@ fn path(text: &str) -> Result<Condition, Failure> {
     Ok(Condition::Path(Template::parse_relaxed(path).map_err(Failure::Local)?, value))
 }
 
-/// True if the object is as asked.
+/// Returns whether `object` meets the condition. `None` means that the object does not exist.
 fn met(condition: &Condition, object: Option<&Object>) -> Result<bool, Failure> {
     match (condition, object) {
         (Condition::Delete, object) => Ok(object.is_none()),
@@ -300,18 +303,18 @@ fn has_condition(value: &Value, kind: &str, wanted: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{Condition as Fact, ObjectMeta, Pod, PodStatus};
+    use fairlead_proto::v1::{Condition as StatusCondition, ObjectMeta, Pod, PodStatus};
 
     fn pod() -> Object {
-        let ready = Fact { r#type: "Ready".into(), status: "True".into(), ..Fact::default() };
-        let late = Fact { r#type: "Late".into(), status: "True".into(), observed_generation: 1, ..Fact::default() };
+        let ready = StatusCondition { r#type: "Ready".into(), status: "True".into(), ..StatusCondition::default() };
+        let late = StatusCondition { r#type: "Late".into(), status: "True".into(), observed_generation: 1, ..StatusCondition::default() };
         let status = PodStatus { phase: "Running".into(), conditions: vec![ready, late], ..PodStatus::default() };
         let metadata = ObjectMeta { name: "p".into(), generation: 2, ..ObjectMeta::default() };
         Object::from(Pod { metadata: Some(metadata), status: Some(status), ..Pod::default() })
     }
 
     #[test]
-    fn conditions_are_those_of_kubectl() {
+    fn evaluates_conditions_like_kubectl() {
         for (text, expect) in [
             ("condition=Ready", true),
             ("condition=ready=TRUE", true),
@@ -336,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_named() {
+    fn rejects_invalid_conditions() {
         for (text, says) in [
             ("foo", "unrecognized condition: \"foo\""),
             ("condition=", "unrecognized condition"),

@@ -1,6 +1,8 @@
-//! `get -w`: the objects there are, then every change as it comes; resumed on another server where a stream is cut.
+//! Watches for `get -w`, `wait` and `delete`. A watch yields the current objects and then every change, and resumes on
+//! another server if its stream breaks.
 //!
-//! Invariant: no event is shown twice and none is left out; if the servers no longer keep what was missed, it says so.
+//! Invariant: no event is delivered twice or skipped. If the servers no longer retain the missed events, the watch
+//! fails.
 
 use super::get::{GetArgs, Table};
 use crate::client::failure::Failure;
@@ -16,17 +18,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Streaming;
 
-/// An event of a watch.
+/// One event of a [`Watch`].
 pub struct Event {
-    /// What happened.
+    /// The type of the event.
     pub kind: EventType,
-    /// The object; absent for bookmarks.
+    /// The object, or `None` for a bookmark.
     pub object: Option<Object>,
-    /// True on the bookmark that ends the initial state.
+    /// Whether this is the bookmark that ends the initial list.
     pub initial_end: bool,
 }
 
-/// A watch that outlives its streams.
+/// A watch that reconnects and resumes when its gRPC stream breaks.
 pub struct Watch<'a> {
     session: &'a Session,
     request: WatchRequest,
@@ -35,7 +37,7 @@ pub struct Watch<'a> {
 }
 
 impl<'a> Watch<'a> {
-    /// A watch of objects, from what there is now. `name` narrows it to one; empty = all.
+    /// Creates a watch that starts with the current objects. A non-empty `name` limits it to one object.
     pub fn new(session: &'a Session, resource: &Resource, filter: &Filter, name: &str) -> Self {
         let mut request = WatchRequest {
             kind: resource.kind as i32,
@@ -47,10 +49,11 @@ impl<'a> Watch<'a> {
         Self { session, request, stream: None, initial: true }
     }
 
-    /// The next event.
+    /// Returns the next event.
     ///
     /// # Errors
-    /// The servers can't be reached, refuse, or no longer keep what was missed.
+    /// Fails if no server responds, the request is rejected, the stream breaks during the initial list, or the servers
+    /// no longer retain the missed events.
     pub async fn next(&mut self) -> Result<Event, Failure> {
         loop {
             let stream = match &mut self.stream {
@@ -61,7 +64,7 @@ impl<'a> Watch<'a> {
                 Ok(Some(message)) => {
                     let kind = message.r#type();
                     if !self.initial || message.initial_events_end {
-                        // The initial state is not in the order of revisions: a cut within it begins again.
+                        // The initial list is not in revision order, so the watch can resume only after it has ended.
                         self.request.from_revision = message.revision;
                         self.initial = false;
                     }
@@ -77,7 +80,7 @@ impl<'a> Watch<'a> {
                 }
             }
             if self.initial {
-                return Err(Failure::Connection("the servers broke off while listing: try again".to_owned()));
+                return Err(Failure::Connection("The watch was interrupted during the initial list; try again".to_owned()));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -92,7 +95,7 @@ impl<'a> Watch<'a> {
 /// Runs `get -w`.
 ///
 /// # Errors
-/// Several resource types, or the watch ends.
+/// Fails if more than one resource type or name is given, or if the watch fails.
 pub async fn run(with: (&Global, &Session), targets: &Targets, args: &GetArgs, format: &Format) -> Result<(), Failure> {
     let (global, session) = with;
     let single = Failure::local("you may only specify a single resource type");
@@ -100,7 +103,7 @@ pub async fn run(with: (&Global, &Session), targets: &Targets, args: &GetArgs, f
     let name = targets.named.first().map_or("", |(_, name)| name.as_str());
     let following = follow(session, (resource, name), args, format);
     match global.request_timeout.filter(|limit| !limit.is_zero()) {
-        // Given explicitly, a request's time is a watch's time; its end is no failure.
+        // An explicit --request-timeout limits the whole watch. Reaching it is not an error.
         Some(limit) => tokio::time::timeout(limit, following).await.unwrap_or(Ok(())),
         None => following.await,
     }
@@ -114,7 +117,7 @@ async fn follow(
 ) -> Result<(), Failure> {
     let (resource, name) = what;
     if resource.kind == Kind::Event {
-        return Err(Failure::local("watch events with `fairlead events -w`"));
+        return Err(Failure::local("events cannot be watched with `get`; use `fairlead events -w`"));
     }
     let mut filter = args.filter(session);
     if !name.is_empty() {
@@ -153,7 +156,9 @@ async fn follow(
     }
 }
 
-/// A watch of what more of a resource type are rendered from; those are filtered when they are rendered.
+/// Starts a second watch on the objects from which `resource` is derived, if any: Endpoints for EndpointSlices.
+///
+/// That watch has no selectors. `filter` is applied to the rendered objects instead, and is narrowed to `name` here.
 fn rendered<'a>(session: &'a Session, resource: &Resource, (filter, name): (&mut Filter, &str)) -> Option<Watch<'a>> {
     let from = resource.rendered_from()?;
     let all = Filter { namespace: filter.namespace.clone(), ..Filter::default() };
@@ -218,11 +223,12 @@ fn event_name(kind: EventType) -> &'static str {
     }
 }
 
-/// Waits until what a watch of one object shows passes a test, or the deadline. The test sees `None` while there is no
-/// object.
+/// Waits until the object of a single-object watch satisfies `predicate`. Returns `false` if the deadline passes first.
+///
+/// The predicate receives `None` while the object does not exist.
 ///
 /// # Errors
-/// What the test or the watch fails with; `Ok(false)` at the deadline.
+/// Returns any error from the predicate or the watch.
 pub async fn until(
     watch: &mut Watch<'_>,
     deadline: Instant,

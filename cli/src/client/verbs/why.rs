@@ -1,4 +1,4 @@
-//! `why`: gathers what is known of a service and its nodes, and prints why it doesn't work.
+//! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
@@ -15,17 +15,17 @@ use serde_json::{Value, json};
 /// Flags of `why`.
 #[derive(Args, Debug)]
 pub struct WhyArgs {
-    /// Name of the service, or NAMESPACE/NAME
+    /// Service to diagnose, as NAME or NAMESPACE/NAME
     service: String,
-    /// text or json
+    /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
 }
 
-/// Runs it.
+/// Runs `why`.
 ///
 /// # Errors
-/// Something is wrong with the service, or no server answers.
+/// Fails if no server responds. Returns [`Failure::Silent`] if the diagnosis finds a problem.
 pub async fn run(global: &Global, args: &WhyArgs) -> Result<(), Failure> {
     let session = global.session()?;
     let path = args.service.trim_start_matches("service/").trim_start_matches("svc/");
@@ -52,7 +52,7 @@ async fn gather(session: &Session, (namespace, name): (&str, &str)) -> Result<Fa
     let status = session.servers.status().await?;
     (facts.nodes, facts.domain) = (status.nodes, status.cluster_domain);
     let request = DataplaneRequest { diff: true, ..DataplaneRequest::default() };
-    // A node that can't say shows in its progress; nobody's drift is not known then.
+    // The drift of a node that returns no diff stays unknown. Its progress in `facts.nodes` shows the problem.
     for node in session.servers.dataplane(request).await?.nodes {
         if let Some(diff) = node.answer.and_then(|answer| answer.diff) {
             facts.drift.insert(node.node, diff.count);

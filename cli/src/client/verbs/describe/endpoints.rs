@@ -1,11 +1,11 @@
-//! Endpoints in detail, as v1 Endpoints and as EndpointSlices.
+//! `describe` output for v1 Endpoints and EndpointSlices.
 
 use super::{head, joined, or_none};
 use crate::client::output::{items, number, text};
 use crate::client::table::Description;
 use serde_json::Value;
 
-/// A v1 Endpoints object.
+/// Adds the fields of a v1 Endpoints object to `description`.
 pub fn endpoints(value: &Value, into: &mut Description) {
     head(value, into);
     into.line("Subsets:");
@@ -29,7 +29,7 @@ pub fn endpoints(value: &Value, into: &mut Description) {
     }
 }
 
-/// An EndpointSlice.
+/// Adds the fields of an EndpointSlice to `description`.
 pub fn slice(value: &Value, into: &mut Description) {
     let unset = |text: &str| if text.is_empty() { "<unset>".to_owned() } else { text.to_owned() };
     head(value, into);
@@ -73,7 +73,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn both_forms_read_as_kubectl_describes_them() {
+    fn describes_endpoints_and_slices_like_kubectl() {
         let value = json!({"metadata": {"name": "web", "namespace": "default", "labels": {"m": "x"}}, "subsets": [{
             "addresses": [{"ip": "10.244.0.1"}, {"ip": "10.244.0.2"}], "notReadyAddresses": [{"ip": "10.244.0.3"}],
             "ports": [{"name": "http", "port": 8080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]}]});

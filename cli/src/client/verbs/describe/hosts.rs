@@ -1,4 +1,4 @@
-//! Pods and nodes in detail.
+//! `describe` output for Pods and Nodes.
 
 use super::{joined, label_lines, optional, or_none};
 use crate::client::Session;
@@ -13,7 +13,7 @@ use crate::client::table::rows::roles;
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::Value;
 
-/// A time as kubectl describes it: RFC 1123 with a numeric zone, UTC.
+/// Formats a time as `kubectl describe` does: RFC 1123 with a numeric zone, in UTC.
 fn described_time(rfc3339: &str) -> String {
     match rfc3339.parse::<Timestamp>() {
         Ok(at) => at.to_zoned(TimeZone::UTC).strftime("%a, %d %b %Y %H:%M:%S %z").to_string(),
@@ -21,7 +21,7 @@ fn described_time(rfc3339: &str) -> String {
     }
 }
 
-/// A pod.
+/// Adds the fields of a Pod to `description`.
 pub fn pod(value: &Value, into: &mut Description) {
     let (spec, status) = (&value["spec"], &value["status"]);
     into.field("Name", text(value, "/metadata/name"));
@@ -95,7 +95,7 @@ fn describe_probe(probe: &Value) -> String {
     } else {
         "unknown".to_owned()
     };
-    // What is absent is kubelet's default.
+    // Unset fields take the kubelet's defaults.
     let or = |pointer: &str, default: i64| if number(probe, pointer) == 0 { default } else { number(probe, pointer) };
     format!(
         "{what} delay={}s timeout={}s period={}s #success={} #failure={}",
@@ -107,7 +107,8 @@ fn describe_probe(probe: &Value) -> String {
     )
 }
 
-/// Conditions; reason and message only where one has them, since a pod's hold its probe's last words.
+/// Adds a Pod's conditions. The Reason and Message columns appear only if a condition sets them; they show the last
+/// probe result.
 fn conditions(conditions: &[Value], into: &mut Description) {
     if conditions.is_empty() {
         return;
@@ -121,10 +122,10 @@ fn conditions(conditions: &[Value], into: &mut Description) {
     }
 }
 
-/// A node, with what its agent says and the pods bound to it.
+/// Adds the fields of a Node, its agent's data plane status and its pods to `description`.
 ///
 /// # Errors
-/// Its pods can't be listed.
+/// Fails if the node's pods cannot be listed.
 pub async fn node(session: &Session, value: &Value, into: &mut Description) -> Result<(), Failure> {
     let name = text(value, "/metadata/name");
     let filter = Filter { fields: format!("spec.nodeName={name}"), chunk: CHUNK, ..Filter::default() };
@@ -203,7 +204,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_pod_reads_as_kubectl_describes_it() {
+    fn describes_pod_like_kubectl() {
         let value = json!({
             "metadata": {"name": "p1", "namespace": "default", "labels": {"app": "web"}},
             "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "nginx",
@@ -239,7 +240,7 @@ Conditions:
     }
 
     #[test]
-    fn a_probes_last_words_are_shown() {
+    fn describes_probes_and_probe_failures() {
         let mut into = Description::default();
         conditions(
             &[json!({"type": "Ready", "status": "False", "reason": "ProbeFailed", "message": "connection refused"})],
@@ -260,7 +261,7 @@ Conditions:
     }
 
     #[test]
-    fn a_node_reads_as_kubectl_describes_it() {
+    fn describes_node_like_kubectl() {
         let value = json!({
             "metadata": {"name": "n1", "labels": {"a": "b"}, "creationTimestamp": "2026-11-24T13:35:48Z"},
             "spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24"]},

@@ -1,5 +1,5 @@
-//! `describe`: one object in detail, in the order of kubectl's labels, with what nodes serve of a service and what
-//! happened lately.
+//! The `describe` command: shows objects in detail, with fields in kubectl's order. It adds recent events and, for a
+//! Service, how many nodes have programmed it.
 
 mod endpoints;
 mod hosts;
@@ -20,32 +20,33 @@ use fairlead_proto::v1::Kind;
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// Longest annotation that is shown, characters.
+/// Maximum width of an annotation, in characters. Longer ones move to their own lines and are truncated.
 const ANNOTATION: usize = 140;
 
 /// Flags of `describe`.
 #[derive(Args, Debug)]
 pub struct DescribeArgs {
-    /// KIND[,KIND] [NAME…], or KIND/NAME…; a name may be a prefix
+    /// Objects to describe: KIND[,KIND] [NAME…] or KIND/NAME…; a single name without an exact match is used as a prefix
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
     files: Files,
-    /// In all namespaces
+    /// Select objects in all namespaces
     #[arg(short = 'A', long)]
     all_namespaces: bool,
-    /// Objects with these labels
+    /// Label selector, such as app=web
     #[arg(short = 'l', long)]
     selector: Option<String>,
-    /// With what happened lately
+    /// Include each object's recent events
     #[arg(long, default_value_t = true, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     show_events: bool,
 }
 
-/// Runs it.
+/// Runs `describe`.
 ///
 /// # Errors
-/// All failures.
+/// Fails if the arguments are invalid. Otherwise returns the failures of all objects that could not be read, after
+/// describing the others.
 pub async fn run(global: &Global, args: &DescribeArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
     if targets.is_empty() && args.files.filename.is_empty() {
@@ -104,7 +105,7 @@ async fn describe(session: &Session, shown: &Shown, with_events: bool) -> Result
         }
         Kind::Endpoints => endpoints::endpoints(value, &mut into),
         Kind::EndpointSlice => endpoints::slice(value, &mut into),
-        Kind::Event | Kind::Unspecified => return Err(Failure::local("events are shown with `fairlead events`")),
+        Kind::Event | Kind::Unspecified => return Err(Failure::local("events cannot be described; use `fairlead events`")),
     }
     if with_events && shown.resource.kind != Kind::Namespace && shown.resource.is_stored() {
         let key = Key::new(shown.resource.kind, text(value, "/metadata/namespace"), text(value, "/metadata/name"));
@@ -116,7 +117,7 @@ async fn describe(session: &Session, shown: &Shown, with_events: bool) -> Result
     Ok(into)
 }
 
-/// Name, namespace, labels, annotations.
+/// Adds the name, namespace, labels and annotations.
 fn head(value: &Value, into: &mut Description) {
     into.field("Name", text(value, "/metadata/name"));
     optional(into, "Namespace", text(value, "/metadata/namespace"));
@@ -162,7 +163,7 @@ async fn service(session: &Session, value: &Value, into: &mut Description) -> Re
     };
     let slices: Vec<Value> = session.list(&SLICES, &filter).await?.into_iter().map(|slice| slice.value).collect();
     service_fields(value, &slices, into);
-    // A rendered EndpointSlice bears its record's revision.
+    // A derived EndpointSlice has the revision of the Endpoints that it is rendered from.
     let revision = |value: &Value| text(value, "/metadata/resourceVersion").parse::<u64>().unwrap_or(0);
     let revision = slices.iter().map(revision).max().unwrap_or(0).max(revision(value));
     into.field(
@@ -241,7 +242,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_service_reads_as_kubectl_describes_it() {
+    fn describes_service_like_kubectl() {
         let endpoint = |n: u8| json!({"addresses": [format!("10.244.0.{n}")], "conditions": {"ready": true}});
         let slices = [
             json!({"ports": [{"name": "http", "port": 8080}, {"name": "dns", "port": 53}], "endpoints": (1..6).map(endpoint).collect::<Vec<_>>()}),
