@@ -1,6 +1,6 @@
-# Scrapes every server and agent. Any server tells where all are; several are named so that one may be down: what two say
-# is scraped once. For a cluster that speaks plaintext (--insecure): http:// below, and neither scheme nor tls_config.
-# The files are a user's certificate (README.md says how to make them).
+# Scrapes every server and agent. Any server can list all targets. Name several so that discovery survives an outage;
+# Prometheus drops the duplicates. For a plaintext cluster (--insecure), use http:// and remove tls_config.
+# README.md explains how to create the certificate files.
 rule_files: [rules.yaml]
 scrape_configs:
 - job_name: fairlead

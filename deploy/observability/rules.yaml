@@ -1,5 +1,5 @@
-# Alerts for servers and agents scraped as in prometheus.yaml: labels `job`, `role` and `node` are expected.
-# critical: somebody has to look now; warning: today; info: worth knowing. README.md says what to do about each.
+# Alerting rules for Fairlead servers and agents. They need the `job`, `role` and `node` labels from prometheus.yaml.
+# Severities: critical (act now), warning (act today), info (no urgency). README.md has a runbook for each alert.
 groups:
 - name: fairlead-servers
   rules:
@@ -8,21 +8,24 @@ groups:
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} of {{ $labels.job }} shows no metrics.
+      summary: Prometheus cannot scrape server {{ $labels.node }} in cluster {{ $labels.job }}.
+      description: Check the fairlead-server service, the network path to its metrics port and the client certificate of Prometheus.
       runbook: deploy/observability/README.md#fairleadserverdown
   - alert: FairleadServersMissing
     expr: max by (job) (fairlead_raft_members) - count by (job) (fairlead_raft_is_leader) > 0
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: '{{ $value }} members of {{ $labels.job }} are not seen.'
+      summary: Prometheus is not scraping {{ $value }} member(s) of cluster {{ $labels.job }}.
+      description: Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone.
       runbook: deploy/observability/README.md#fairleadserversmissing
   - alert: FairleadNoServers
     expr: absent(fairlead_raft_is_leader)
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: No server is seen.
+      summary: Prometheus has no metrics from any Fairlead server.
+      description: Run `fairlead status`. If the cluster is healthy, check service discovery and the client certificate of Prometheus.
       runbook: deploy/observability/README.md#fairleadserverdown
   - alert: FairleadQuorumAtRisk
     expr: >-
@@ -31,33 +34,38 @@ groups:
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: '{{ $value }} voters of {{ $labels.job }} are there: one less, and there is no quorum (or there is none).'
+      summary: Cluster {{ $labels.job }} has only {{ $value }} voter(s) up, so its quorum is at risk or lost.
+      description: Bring the missing servers back. Do not restart, upgrade or remove any other server until then.
       runbook: deploy/observability/README.md#fairleadquorumatrisk
   - alert: FairleadNoLeader
     expr: fairlead_raft_has_leader == 0
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} knows no leader.
+      summary: Server {{ $labels.node }} has no leader.
+      description: It cannot serve writes or linearizable reads. Check that a majority of the voters is up and that their peer ports are reachable.
       runbook: deploy/observability/README.md#fairleadnoleader
   - alert: FairleadLeaderChanges
     expr: increase(fairlead_raft_leader_changes_total[15m]) >= 6
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} saw its leader come or go {{ $value | humanize }} times in 15 minutes.
+      summary: Server {{ $labels.node }} saw {{ $value | humanize }} leader changes in 15 minutes.
+      description: Look for slow disks, CPU starvation or packet loss between servers.
       runbook: deploy/observability/README.md#fairleadleaderchanges
   - alert: FairleadLeadersDie
     expr: increase(fairlead_raft_suspicions_total[1h]) >= 3
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} found {{ $value | humanize }} leaders dead in an hour.
+      summary: Server {{ $labels.node }} detected {{ $value | humanize }} leader process failures in an hour.
+      description: Look for crashes, OOM kills or automation that restarts the servers.
       runbook: deploy/observability/README.md#fairleadleadersdie
   - alert: FairleadMemberDiverged
     expr: fairlead_alarm_in_force{alarm="divergence"} == 1
     labels: {severity: critical}
     annotations:
-      summary: The states of members of {{ $labels.job }} differ, says leader {{ $labels.node }}.
+      summary: Leader {{ $labels.node }} reports that the members of cluster {{ $labels.job }} have inconsistent state.
+      description: Find the diverged member with `fairlead status`. Keep its data directory for analysis, and read the runbook before replacing it.
       runbook: deploy/observability/README.md#fairleadmemberdiverged
   - alert: FairleadMemberBehind
     expr: >-
@@ -65,42 +73,48 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} is {{ $value | humanize }} log entries behind.
+      summary: Server {{ $labels.node }} is {{ $value | humanize }} Raft log entries behind the most up-to-date member.
+      description: Reads on this server wait until it catches up. Check its disk, CPU and network.
       runbook: deploy/observability/README.md#fairleadmemberbehind
   - alert: FairleadApplySlow
     expr: fairlead_raft_last_log_index - fairlead_raft_applied_index > 5000
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} has {{ $value | humanize }} log entries that it did not apply.
+      summary: Server {{ $labels.node }} has {{ $value | humanize }} unapplied Raft log entries.
+      description: Check that the cluster has a quorum, then check the server's disk and CPU.
       runbook: deploy/observability/README.md#fairleadapplyslow
   - alert: FairleadProposalsPile
     expr: fairlead_raft_proposals > 1000
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: '{{ $value | humanize }} writes wait at server {{ $labels.node }}.'
+      summary: Server {{ $labels.node }} has {{ $value | humanize }} writes waiting to commit.
+      description: Check the quorum and fsync latency. The audit log identifies clients with a high write rate.
       runbook: deploy/observability/README.md#fairleadproposalspile
   - alert: FairleadFsyncSlow
     expr: histogram_quantile(0.99, sum by (job, node, le) (rate(fairlead_storage_commit_seconds_bucket[5m]))) > 0.1
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} needs {{ $value | humanizeDuration }} (p99) for a synced write.
+      summary: The p99 fsync latency on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Measure the disk with `fairlead check --pre`. Consider a dedicated disk for the data directory.
       runbook: deploy/observability/README.md#fairleadfsyncslow
   - alert: FairleadFsyncVerySlow
     expr: histogram_quantile(0.99, sum by (job, node, le) (rate(fairlead_storage_commit_seconds_bucket[5m]))) > 0.5
     for: 10m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} needs {{ $value | humanizeDuration }} (p99) for a synced write.
+      summary: The p99 fsync latency on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Writes wait for an fsync on a majority of the servers. Reduce other disk load, or move the data directory to a faster disk.
       runbook: deploy/observability/README.md#fairleadfsyncslow
   - alert: FairleadDiskLow
     expr: fairlead_storage_free_bytes < 2 * fairlead_storage_min_free_bytes
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The disk of server {{ $labels.node }} has {{ $value | humanize1024 }}B left.
+      summary: Server {{ $labels.node }} has only {{ $value | humanize1024 }}B of free disk space.
+      description: Free space on the data directory's filesystem, starting with logs and old backups.
       runbook: deploy/observability/README.md#fairleaddisklow
   - alert: FairleadDiskFillsUp
     expr: >-
@@ -109,19 +123,22 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: As it goes, the disk of server {{ $labels.node }} has no room in a day.
+      summary: Free disk space on server {{ $labels.node }} is predicted to fall below --min-free-mib within 24 hours.
+      description: Find what is growing on the data directory's filesystem, and free or add space.
       runbook: deploy/observability/README.md#fairleaddisklow
   - alert: FairleadDiskShort
     expr: fairlead_alarm_in_force{alarm="disk"} == 1
     labels: {severity: critical}
     annotations:
-      summary: The disk of server {{ $labels.node }} has less than --min-free-mib left.
+      summary: Free disk space on server {{ $labels.node }} is below --min-free-mib.
+      description: Free space now. The cluster accepts only deletions once the servers with enough space no longer form a majority.
       runbook: deploy/observability/README.md#fairleaddisklow
   - alert: FairleadWritesRefused
     expr: max by (job) (fairlead_alarm_in_force{alarm="space"}) == 1
     labels: {severity: critical}
     annotations:
-      summary: '{{ $labels.job }} takes deletions only: its objects are beyond the quota, or disks are full.'
+      summary: Cluster {{ $labels.job }} accepts only deletions because it is over its storage quota or low on disk space.
+      description: '`fairlead status` shows the cause. Delete unused objects, raise --quota-mib on every server, or free disk space.'
       runbook: deploy/observability/README.md#fairleadwritesrefused
   - alert: FairleadQuotaNear
     expr: >-
@@ -129,14 +146,16 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The objects of {{ $labels.job }} take {{ $value | humanizePercentage }} of their quota.
+      summary: Cluster {{ $labels.job }} is using {{ $value | humanizePercentage }} of its storage quota.
+      description: Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster accepts only deletions.
       runbook: deploy/observability/README.md#fairleadquotanear
   - alert: FairleadBackupFails
     expr: fairlead_alarm_in_force{alarm="backup"} == 1
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} can't make its backups.
+      summary: Scheduled backups are failing on server {{ $labels.node }}.
+      description: '`fairlead status` shows the reason. Check that --backup-dir is writable and has space, and that the cluster has a quorum.'
       runbook: deploy/observability/README.md#fairleadbackupfails
   - alert: FairleadCertificateExpires
     expr: >-
@@ -144,14 +163,16 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: The {{ $labels.certificate }} certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.
+      summary: The {{ $labels.certificate }} certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
+      description: Automatic renewal is failing. Read the log of the server or agent on that host.
       runbook: deploy/observability/README.md#fairleadcertificateexpires
   - alert: FairleadCertificateExpiresSoon
     expr: >-
       fairlead_certificate_expiry_timestamp_seconds{certificate!~".+-authority"} - time() < 86400
     labels: {severity: critical}
     annotations:
-      summary: The {{ $labels.certificate }} certificate of {{ $labels.node }} ends in {{ $value | humanizeDuration }}.
+      summary: The {{ $labels.certificate }} certificate of {{ $labels.node }} expires in {{ $value | humanizeDuration }}.
+      description: Automatic renewal is failing, and an expired certificate needs manual recovery. Read the log of the server or agent on that host now.
       runbook: deploy/observability/README.md#fairleadcertificateexpires
   - alert: FairleadAuthorityExpires
     expr: >-
@@ -160,14 +181,16 @@ groups:
     for: 1h
     labels: {severity: warning}
     annotations:
-      summary: The {{ $labels.certificate }} of {{ $labels.job }} ends in {{ $value | humanizeDuration }}.
+      summary: The CA certificate {{ $labels.certificate }} of cluster {{ $labels.job }} expires in {{ $value | humanizeDuration }}.
+      description: Run `fairlead cert rotate client` or `fairlead cert rotate peer`. After rotating the client CA, reissue user certificates.
       runbook: deploy/observability/README.md#fairleadauthorityexpires
   - alert: FairleadVersionsMixed
     expr: count by (job) (count by (job, version) (fairlead_build_info)) > 1
     for: 1d
     labels: {severity: info}
     annotations:
-      summary: '{{ $labels.job }} runs {{ $value }} versions for a day.'
+      summary: Cluster {{ $labels.job }} has been running {{ $value }} different Fairlead versions for over a day.
+      description: Finish the upgrade. Features that need the newer version are rejected until every member runs it.
       runbook: deploy/observability/README.md#fairleadversionsmixed
 - name: fairlead-api
   rules:
@@ -178,7 +201,8 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} fails {{ $value | humanizePercentage }} of its calls.
+      summary: '{{ $value | humanizePercentage }} of gRPC requests to server {{ $labels.node }} are failing.'
+      description: Check the quorum with `fairlead status`, then read the server's log.
       runbook: deploy/observability/README.md#fairleadapierrors
   - alert: FairleadApiSlow
     expr: >-
@@ -187,7 +211,8 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} needs {{ $value | humanizeDuration }} (p99) for {{ $labels.rpc }}.
+      summary: The p99 latency of {{ $labels.rpc }} on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Check fsync latency, pending writes and the network between servers.
       runbook: deploy/observability/README.md#fairleadapislow
   - alert: FairleadKubeErrors
     expr: >-
@@ -196,33 +221,38 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} fails {{ $value | humanizePercentage }} of the requests to Kubernetes' API.
+      summary: '{{ $value | humanizePercentage }} of Kubernetes API requests to server {{ $labels.node }} are failing with 5xx errors.'
+      description: Check the quorum with `fairlead status`, then read the server's log.
       runbook: deploy/observability/README.md#fairleadapierrors
   - alert: FairleadConnectionsRefused
     expr: increase(fairlead_api_refused_connections_total[5m]) > 0
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} hung up on {{ $value | humanize }} connections.
+      summary: Server {{ $labels.node }} rejected {{ $value | humanize }} connection(s) in 5 minutes.
+      description: The server has reached its connection limit. Find the clients that hold the connections.
       runbook: deploy/observability/README.md#fairleadconnectionsrefused
   - alert: FairleadCallsRefused
     expr: rate(fairlead_api_refused_calls_total[5m]) > 1
     for: 10m
     labels: {severity: info}
     annotations:
-      summary: Server {{ $labels.node }} refuses {{ $value | humanize }} calls a second.
+      summary: Server {{ $labels.node }} is rejecting {{ $value | humanize }} requests per second.
+      description: A client is not authorized or has too many requests in flight. Find it in the server's audit log.
       runbook: deploy/observability/README.md#fairleadcallsrefused
   - alert: FairleadAuditLogFails
     expr: increase(fairlead_api_audit_errors_total[15m]) > 0
     labels: {severity: critical}
     annotations:
-      summary: The audit log of server {{ $labels.node }} lost {{ $value | humanize }} lines.
+      summary: Server {{ $labels.node }} failed to write {{ $value | humanize }} audit log record(s) in 15 minutes.
+      description: Check for a full disk, and check that the server has permission to write the audit log.
       runbook: deploy/observability/README.md#fairleadauditlogfails
   - alert: FairleadWatchesExpire
     expr: increase(fairlead_watch_expired_total[15m]) > 10
     for: 15m
     labels: {severity: info}
     annotations:
-      summary: '{{ $value | humanize }} watches at server {{ $labels.node }} had to list anew.'
+      summary: '{{ $value | humanize }} watches on server {{ $labels.node }} expired in 15 minutes, forcing clients to relist.'
+      description: Look for slow watch clients, or for a client that writes in a loop.
       runbook: deploy/observability/README.md#fairleadwatchesexpire
 - name: fairlead-agents
   rules:
@@ -231,42 +261,48 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The agent of node {{ $labels.node }} shows no metrics.
+      summary: Prometheus cannot scrape the agent on node {{ $labels.node }}.
+      description: Run `systemctl status fairlead-agent` on the node. Without its agent, a node keeps its rules but gets no endpoint updates.
       runbook: deploy/observability/README.md#fairleadagentdown
   - alert: FairleadAgentDisconnected
     expr: fairlead_agent_connected == 0
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The agent of node {{ $labels.node }} has no stream to a server.
+      summary: The agent on node {{ $labels.node }} is not connected to any server.
+      description: The node gets no endpoint updates. Read the agent's log, and check its network path to the servers, its certificate and its clock.
       runbook: deploy/observability/README.md#fairleadagentdisconnected
   - alert: FairleadStreamsFlap
     expr: increase(fairlead_agent_stream_ends_total[15m]) > 10
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The agent of node {{ $labels.node }} lost its stream {{ $value | humanize }} times in 15 minutes.
+      summary: The agent on node {{ $labels.node }} disconnected {{ $value | humanize }} times in 15 minutes.
+      description: Read the agent's log for the reason, and check the network between the node and the servers.
       runbook: deploy/observability/README.md#fairleadagentdisconnected
   - alert: FairleadNodesLost
     expr: max by (job) (fairlead_state_nodes{lease="expired"}) > 0
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: '{{ $value }} nodes of {{ $labels.job }} fell silent: their pods have left the endpoints.'
+      summary: The leases of {{ $value }} node(s) in cluster {{ $labels.job }} have expired.
+      description: Their pods were removed from the endpoints. Find the nodes with `fairlead get nodes`, and restore or delete them.
       runbook: deploy/observability/README.md#fairleadnodeslost
   - alert: FairleadNodesFrozen
     expr: fairlead_alarm_in_force{alarm="mass-failure"} == 1
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: 'Most nodes of {{ $labels.job }} fell silent at once: endpoint removal is frozen.'
+      summary: Most nodes in cluster {{ $labels.job }} stopped sending heartbeats at once, so endpoint removal is suspended.
+      description: Check the network and the servers. If the nodes are permanently gone, delete them.
       runbook: deploy/observability/README.md#fairleadnodesfrozen
   - alert: FairleadNodeTwice
     expr: fairlead_alarm_in_force{alarm="twins"} == 1
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: 'Several agents of {{ $labels.job }} say that they are one node.'
+      summary: Multiple agents in cluster {{ $labels.job }} are using the same node identity.
+      description: '`fairlead status` shows their addresses. On the cloned host, stop the agent, delete its state directory and join under a different name.'
       runbook: deploy/observability/README.md#fairleadnodetwice
   - alert: FairleadAgentBehind
     expr: >-
@@ -274,14 +310,16 @@ groups:
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: The kernel of node {{ $labels.node }} does not serve what was the newest revision two minutes ago.
+      summary: The data plane on node {{ $labels.node }} is more than two minutes out of date.
+      description: Run `fairlead check` to see whether the agent is disconnected, slow or failing to program the kernel.
       runbook: deploy/observability/README.md#fairleadagentbehind
   - alert: FairleadSyncFails
     expr: increase(fairlead_agent_sync_failures_total[10m]) > 0
     for: 10m
     labels: {severity: critical}
     annotations:
-      summary: The kernel of node {{ $labels.node }} refuses its rules.
+      summary: Rule updates are failing on node {{ $labels.node }}.
+      description: The existing rules stay in place. Run `fairlead check` to see the kernel's error.
       runbook: deploy/observability/README.md#fairleadsyncfails
   - alert: FairleadSyncStuck
     expr: >-
@@ -290,7 +328,8 @@ groups:
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: A change waits for the kernel of node {{ $labels.node }}.
+      summary: A rule update on node {{ $labels.node }} has been pending for over a minute.
+      description: The existing rules stay in place. Run `fairlead check` and read the agent's log.
       runbook: deploy/observability/README.md#fairleadsyncfails
   - alert: FairleadSyncSlow
     expr: >-
@@ -298,20 +337,23 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations:
-      summary: The kernel of node {{ $labels.node }} needs {{ $value | humanizeDuration }} (p99) for a change.
+      summary: The p99 rule sync duration on node {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Check the node's CPU. In iptables mode with many Services, consider nftables or IPVS mode.
       runbook: deploy/observability/README.md#fairleadsyncslow
   - alert: FairleadDriftOften
     expr: changes(fairlead_agent_drift_total[1h]) >= 5
     labels: {severity: warning}
     annotations:
-      summary: 'Somebody else keeps changing the rules of node {{ $labels.node }}: repaired {{ $value }} times in an hour.'
+      summary: The agent on node {{ $labels.node }} repaired rule drift {{ $value }} times in an hour.
+      description: Another program keeps changing Fairlead's rules. Run `fairlead events --for node/{{ $labels.node }}`, and look for kube-proxy, a second agent or a firewall manager.
       runbook: deploy/observability/README.md#fairleaddriftoften
   - alert: FairleadConntrackSlow
     expr: rate(fairlead_agent_flows_look_seconds_sum[15m]) > 0.2
     for: 15m
     labels: {severity: info}
     annotations:
-      summary: The agent of node {{ $labels.node }} looks through conntrack {{ $value | humanizePercentage }} of the time.
+      summary: The agent on node {{ $labels.node }} spends {{ $value | humanizePercentage }} of its time scanning the conntrack table.
+      description: Remove fewer endpoints at a time, or reduce the size of the conntrack table.
       runbook: deploy/observability/README.md#fairleadconntrackslow
 - name: fairlead-dns
   rules:
@@ -322,33 +364,38 @@ groups:
     for: 5m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} answers {{ $value | humanizePercentage }} of DNS questions with SERVFAIL.
+      summary: Server {{ $labels.node }} answers {{ $value | humanizePercentage }} of DNS queries with SERVFAIL.
+      description: Check whether the server has lost contact with the quorum or is overloaded.
       runbook: deploy/observability/README.md#fairleaddnserrors
   - alert: FairleadDnsSlow
     expr: histogram_quantile(0.99, sum by (job, node, le) (rate(fairlead_dns_reply_seconds_bucket[5m]))) > 0.25
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} needs {{ $value | humanizeDuration }} (p99) for a DNS answer.
+      summary: The p99 DNS latency on server {{ $labels.node }} is {{ $value | humanizeDuration }}.
+      description: Queries wait for a round trip to a quorum. Check the network between servers and their CPU load.
       runbook: deploy/observability/README.md#fairleaddnsslow
   - alert: FairleadDnsOverloaded
     expr: rate(fairlead_dns_overload_total[5m]) > 0
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} gets more DNS questions than it can answer.
+      summary: Server {{ $labels.node }} is overloaded with DNS queries.
+      description: It answers the excess with SERVFAIL. Spread the clients across all servers, or enable DNS caching on the clients.
       runbook: deploy/observability/README.md#fairleaddnsoverloaded
   - alert: FairleadDnsStale
     expr: rate(fairlead_dns_stale_reads_total[5m]) > 0 or fairlead_dns_snapshot_age_seconds > 30
     for: 2m
     labels: {severity: warning}
     annotations:
-      summary: 'Server {{ $labels.node }} reaches no quorum: its DNS answers may be old.'
+      summary: Server {{ $labels.node }} cannot reach a quorum, so its DNS answers may be stale.
+      description: Run `fairlead status`, and restore the quorum or this server's connection to it.
       runbook: deploy/observability/README.md#fairleaddnsstale
   - alert: FairleadDnsUnavailable
     expr: rate(fairlead_dns_unavailable_total[5m]) > 0
     for: 1m
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} has nothing fresh enough to answer DNS from.
+      summary: Server {{ $labels.node }} is failing DNS queries because it has no sufficiently recent state.
+      description: It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this server's connection to it.
       runbook: deploy/observability/README.md#fairleaddnsstale

@@ -1,4 +1,4 @@
-# `promtool test rules rules_test.yaml`: each alert fires when it should, and neither before nor for those who are well.
+# Run with `promtool test rules rules_test.yaml`. Each alert must fire on time, not early and not for healthy targets.
 rule_files: [rules.yaml]
 evaluation_interval: 1m
 tests:
@@ -16,7 +16,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 of fairlead shows no metrics."
+        summary: "Prometheus cannot scrape server n1 in cluster fairlead."
+        description: "Check the fairlead-server service, the network path to its metrics port and the client certificate of Prometheus."
         runbook: deploy/observability/README.md#fairleadserverdown
 - name: FairleadServersMissing
   interval: 1m
@@ -33,7 +34,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
-        summary: "1 members of fairlead are not seen."
+        summary: "Prometheus is not scraping 1 member(s) of cluster fairlead."
+        description: "Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone."
         runbook: deploy/observability/README.md#fairleadserversmissing
 - name: FairleadNoServers
   interval: 1m
@@ -47,7 +49,8 @@ tests:
     exp_alerts:
     - exp_labels: {severity: "critical"}
       exp_annotations:
-        summary: "No server is seen."
+        summary: "Prometheus has no metrics from any Fairlead server."
+        description: "Run `fairlead status`. If the cluster is healthy, check service discovery and the client certificate of Prometheus."
         runbook: deploy/observability/README.md#fairleadserverdown
 - name: FairleadQuorumAtRisk
   interval: 1m
@@ -66,7 +69,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "critical"}
       exp_annotations:
-        summary: "2 voters of fairlead are there: one less, and there is no quorum (or there is none)."
+        summary: "Cluster fairlead has only 2 voter(s) up, so its quorum is at risk or lost."
+        description: "Bring the missing servers back. Do not restart, upgrade or remove any other server until then."
         runbook: deploy/observability/README.md#fairleadquorumatrisk
 - name: FairleadNoLeader
   interval: 1m
@@ -82,7 +86,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "Server n1 knows no leader."
+        summary: "Server n1 has no leader."
+        description: "It cannot serve writes or linearizable reads. Check that a majority of the voters is up and that their peer ports are reachable."
         runbook: deploy/observability/README.md#fairleadnoleader
 - name: FairleadLeaderChanges
   interval: 1m
@@ -96,7 +101,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 saw its leader come or go 10 times in 15 minutes."
+        summary: "Server n1 saw 10 leader changes in 15 minutes."
+        description: "Look for slow disks, CPU starvation or packet loss between servers."
         runbook: deploy/observability/README.md#fairleadleaderchanges
 - name: FairleadLeadersDie
   interval: 1m
@@ -110,7 +116,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 found 4 leaders dead in an hour."
+        summary: "Server n1 detected 4 leader process failures in an hour."
+        description: "Look for crashes, OOM kills or automation that restarts the servers."
         runbook: deploy/observability/README.md#fairleadleadersdie
 - name: FairleadMemberDiverged
   interval: 1m
@@ -124,7 +131,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "divergence", severity: "critical"}
       exp_annotations:
-        summary: "The states of members of fairlead differ, says leader n1."
+        summary: "Leader n1 reports that the members of cluster fairlead have inconsistent state."
+        description: "Find the diverged member with `fairlead status`. Keep its data directory for analysis, and read the runbook before replacing it."
         runbook: deploy/observability/README.md#fairleadmemberdiverged
 - name: FairleadMemberBehind
   interval: 1m
@@ -140,7 +148,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 is 18k log entries behind."
+        summary: "Server n1 is 18k Raft log entries behind the most up-to-date member."
+        description: "Reads on this server wait until it catches up. Check its disk, CPU and network."
         runbook: deploy/observability/README.md#fairleadmemberbehind
 - name: FairleadApplySlow
   interval: 1m
@@ -156,7 +165,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 has 6k log entries that it did not apply."
+        summary: "Server n1 has 6k unapplied Raft log entries."
+        description: "Check that the cluster has a quorum, then check the server's disk and CPU."
         runbook: deploy/observability/README.md#fairleadapplyslow
 - name: FairleadProposalsPile
   interval: 1m
@@ -170,7 +180,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "2k writes wait at server n1."
+        summary: "Server n1 has 2k writes waiting to commit."
+        description: "Check the quorum and fsync latency. The audit log identifies clients with a high write rate."
         runbook: deploy/observability/README.md#fairleadproposalspile
 - name: FairleadFsyncSlow
   interval: 1m
@@ -187,7 +198,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 needs 248.5ms (p99) for a synced write."
+        summary: "The p99 fsync latency on server n1 is 248.5ms."
+        description: "Measure the disk with `fairlead check --pre`. Consider a dedicated disk for the data directory."
         runbook: deploy/observability/README.md#fairleadfsyncslow
 - name: FairleadFsyncVerySlow
   interval: 1m
@@ -205,7 +217,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "Server n1 needs 995ms (p99) for a synced write."
+        summary: "The p99 fsync latency on server n1 is 995ms."
+        description: "Writes wait for an fsync on a majority of the servers. Reduce other disk load, or move the data directory to a faster disk."
         runbook: deploy/observability/README.md#fairleadfsyncslow
 - name: FairleadDiskLow
   interval: 1m
@@ -223,7 +236,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "The disk of server n1 has 476.8MiB left."
+        summary: "Server n1 has only 476.8MiB of free disk space."
+        description: "Free space on the data directory's filesystem, starting with logs and old backups."
         runbook: deploy/observability/README.md#fairleaddisklow
 - name: FairleadDiskFillsUp
   interval: 1m
@@ -239,7 +253,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "As it goes, the disk of server n1 has no room in a day."
+        summary: "Free disk space on server n1 is predicted to fall below --min-free-mib within 24 hours."
+        description: "Find what is growing on the data directory's filesystem, and free or add space."
         runbook: deploy/observability/README.md#fairleaddisklow
 - name: FairleadDiskShort
   interval: 1m
@@ -252,7 +267,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "disk", severity: "critical"}
       exp_annotations:
-        summary: "The disk of server n1 has less than --min-free-mib left."
+        summary: "Free disk space on server n1 is below --min-free-mib."
+        description: "Free space now. The cluster accepts only deletions once the servers with enough space no longer form a majority."
         runbook: deploy/observability/README.md#fairleaddisklow
 - name: FairleadWritesRefused
   interval: 1m
@@ -266,7 +282,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "critical"}
       exp_annotations:
-        summary: "fairlead takes deletions only: its objects are beyond the quota, or disks are full."
+        summary: "Cluster fairlead accepts only deletions because it is over its storage quota or low on disk space."
+        description: "`fairlead status` shows the cause. Delete unused objects, raise --quota-mib on every server, or free disk space."
         runbook: deploy/observability/README.md#fairleadwritesrefused
 - name: FairleadQuotaNear
   interval: 1m
@@ -283,7 +300,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
-        summary: "The objects of fairlead take 90% of their quota."
+        summary: "Cluster fairlead is using 90% of its storage quota."
+        description: "Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster accepts only deletions."
         runbook: deploy/observability/README.md#fairleadquotanear
 - name: FairleadBackupFails
   interval: 1m
@@ -296,7 +314,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "backup", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 can't make its backups."
+        summary: "Scheduled backups are failing on server n1."
+        description: "`fairlead status` shows the reason. Check that --backup-dir is writable and has space, and that the cluster has a quorum."
         runbook: deploy/observability/README.md#fairleadbackupfails
 - name: FairleadCertificateExpires
   interval: 1m
@@ -311,7 +330,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", certificate: "client", severity: "warning"}
       exp_annotations:
-        summary: "The client certificate of n1 ends in 3d 22h 50m 0s."
+        summary: "The client certificate of n1 expires in 3d 22h 50m 0s."
+        description: "Automatic renewal is failing. Read the log of the server or agent on that host."
         runbook: deploy/observability/README.md#fairleadcertificateexpires
 - name: FairleadCertificateExpiresSoon
   interval: 1m
@@ -324,7 +344,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", certificate: "node", severity: "critical"}
       exp_annotations:
-        summary: "The node certificate of w1 ends in 23h 56m 0s."
+        summary: "The node certificate of w1 expires in 23h 56m 0s."
+        description: "Automatic renewal is failing, and an expired certificate needs manual recovery. Read the log of the server or agent on that host now."
         runbook: deploy/observability/README.md#fairleadcertificateexpires
 - name: FairleadAuthorityExpires
   interval: 1m
@@ -340,7 +361,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", certificate: "peer-authority", severity: "warning"}
       exp_annotations:
-        summary: "The peer-authority of fairlead ends in 79d 22h 50m 0s."
+        summary: "The CA certificate peer-authority of cluster fairlead expires in 79d 22h 50m 0s."
+        description: "Run `fairlead cert rotate client` or `fairlead cert rotate peer`. After rotating the client CA, reissue user certificates."
         runbook: deploy/observability/README.md#fairleadauthorityexpires
 - name: FairleadVersionsMixed
   interval: 1m
@@ -356,7 +378,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "info"}
       exp_annotations:
-        summary: "fairlead runs 2 versions for a day."
+        summary: "Cluster fairlead has been running 2 different Fairlead versions for over a day."
+        description: "Finish the upgrade. Features that need the newer version are rejected until every member runs it."
         runbook: deploy/observability/README.md#fairleadversionsmixed
 - name: FairleadApiErrors
   interval: 1m
@@ -372,7 +395,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 fails 10% of its calls."
+        summary: "10% of gRPC requests to server n1 are failing."
+        description: "Check the quorum with `fairlead status`, then read the server's log."
         runbook: deploy/observability/README.md#fairleadapierrors
 - name: FairleadApiSlow
   interval: 1m
@@ -392,7 +416,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", rpc: "fairlead.v1.Objects/Apply", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 needs 2.485s (p99) for fairlead.v1.Objects/Apply."
+        summary: "The p99 latency of fairlead.v1.Objects/Apply on server n1 is 2.485s."
+        description: "Check fsync latency, pending writes and the network between servers."
         runbook: deploy/observability/README.md#fairleadapislow
 - name: FairleadKubeErrors
   interval: 1m
@@ -408,7 +433,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 fails 10% of the requests to Kubernetes' API."
+        summary: "10% of Kubernetes API requests to server n1 are failing with 5xx errors."
+        description: "Check the quorum with `fairlead status`, then read the server's log."
         runbook: deploy/observability/README.md#fairleadapierrors
 - name: FairleadConnectionsRefused
   interval: 1m
@@ -422,7 +448,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 hung up on 5 connections."
+        summary: "Server n1 rejected 5 connection(s) in 5 minutes."
+        description: "The server has reached its connection limit. Find the clients that hold the connections."
         runbook: deploy/observability/README.md#fairleadconnectionsrefused
 - name: FairleadCallsRefused
   interval: 1m
@@ -436,7 +463,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "info"}
       exp_annotations:
-        summary: "Server n1 refuses 2 calls a second."
+        summary: "Server n1 is rejecting 2 requests per second."
+        description: "A client is not authorized or has too many requests in flight. Find it in the server's audit log."
         runbook: deploy/observability/README.md#fairleadcallsrefused
 - name: FairleadAuditLogFails
   interval: 1m
@@ -450,7 +478,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "The audit log of server n1 lost 1 lines."
+        summary: "Server n1 failed to write 1 audit log record(s) in 15 minutes."
+        description: "Check for a full disk, and check that the server has permission to write the audit log."
         runbook: deploy/observability/README.md#fairleadauditlogfails
 - name: FairleadWatchesExpire
   interval: 1m
@@ -464,7 +493,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "info"}
       exp_annotations:
-        summary: "30 watches at server n1 had to list anew."
+        summary: "30 watches on server n1 expired in 15 minutes, forcing clients to relist."
+        description: "Look for slow watch clients, or for a client that writes in a loop."
         runbook: deploy/observability/README.md#fairleadwatchesexpire
 - name: FairleadAgentDown
   interval: 1m
@@ -479,7 +509,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "The agent of node w1 shows no metrics."
+        summary: "Prometheus cannot scrape the agent on node w1."
+        description: "Run `systemctl status fairlead-agent` on the node. Without its agent, a node keeps its rules but gets no endpoint updates."
         runbook: deploy/observability/README.md#fairleadagentdown
 - name: FairleadAgentDisconnected
   interval: 1m
@@ -494,7 +525,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "The agent of node w1 has no stream to a server."
+        summary: "The agent on node w1 is not connected to any server."
+        description: "The node gets no endpoint updates. Read the agent's log, and check its network path to the servers, its certificate and its clock."
         runbook: deploy/observability/README.md#fairleadagentdisconnected
 - name: FairleadStreamsFlap
   interval: 1m
@@ -508,7 +540,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "The agent of node w1 lost its stream 15 times in 15 minutes."
+        summary: "The agent on node w1 disconnected 15 times in 15 minutes."
+        description: "Read the agent's log for the reason, and check the network between the node and the servers."
         runbook: deploy/observability/README.md#fairleadagentdisconnected
 - name: FairleadNodesLost
   interval: 1m
@@ -523,7 +556,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
-        summary: "2 nodes of fairlead fell silent: their pods have left the endpoints."
+        summary: "The leases of 2 node(s) in cluster fairlead have expired."
+        description: "Their pods were removed from the endpoints. Find the nodes with `fairlead get nodes`, and restore or delete them."
         runbook: deploy/observability/README.md#fairleadnodeslost
 - name: FairleadNodesFrozen
   interval: 1m
@@ -537,7 +571,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "mass-failure", severity: "critical"}
       exp_annotations:
-        summary: "Most nodes of fairlead fell silent at once: endpoint removal is frozen."
+        summary: "Most nodes in cluster fairlead stopped sending heartbeats at once, so endpoint removal is suspended."
+        description: "Check the network and the servers. If the nodes are permanently gone, delete them."
         runbook: deploy/observability/README.md#fairleadnodesfrozen
 - name: FairleadNodeTwice
   interval: 1m
@@ -551,7 +586,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "twins", severity: "critical"}
       exp_annotations:
-        summary: "Several agents of fairlead say that they are one node."
+        summary: "Multiple agents in cluster fairlead are using the same node identity."
+        description: "`fairlead status` shows their addresses. On the cloned host, stop the agent, delete its state directory and join under a different name."
         runbook: deploy/observability/README.md#fairleadnodetwice
 - name: FairleadAgentBehind
   interval: 1m
@@ -567,7 +603,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "The kernel of node w1 does not serve what was the newest revision two minutes ago."
+        summary: "The data plane on node w1 is more than two minutes out of date."
+        description: "Run `fairlead check` to see whether the agent is disconnected, slow or failing to program the kernel."
         runbook: deploy/observability/README.md#fairleadagentbehind
 - name: FairleadSyncFails
   interval: 1m
@@ -582,7 +619,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "critical"}
       exp_annotations:
-        summary: "The kernel of node w1 refuses its rules."
+        summary: "Rule updates are failing on node w1."
+        description: "The existing rules stay in place. Run `fairlead check` to see the kernel's error."
         runbook: deploy/observability/README.md#fairleadsyncfails
 - name: FairleadSyncStuck
   interval: 1m
@@ -599,7 +637,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "critical"}
       exp_annotations:
-        summary: "A change waits for the kernel of node w1."
+        summary: "A rule update on node w1 has been pending for over a minute."
+        description: "The existing rules stay in place. Run `fairlead check` and read the agent's log."
         runbook: deploy/observability/README.md#fairleadsyncfails
 - name: FairleadSyncSlow
   interval: 1m
@@ -616,7 +655,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "The kernel of node w1 needs 4.975s (p99) for a change."
+        summary: "The p99 rule sync duration on node w1 is 4.975s."
+        description: "Check the node's CPU. In iptables mode with many Services, consider nftables or IPVS mode."
         runbook: deploy/observability/README.md#fairleadsyncslow
 - name: FairleadDriftOften
   interval: 1m
@@ -630,7 +670,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "warning"}
       exp_annotations:
-        summary: "Somebody else keeps changing the rules of node w1: repaired 10 times in an hour."
+        summary: "The agent on node w1 repaired rule drift 10 times in an hour."
+        description: "Another program keeps changing Fairlead's rules. Run `fairlead events --for node/w1`, and look for kube-proxy, a second agent or a firewall manager."
         runbook: deploy/observability/README.md#fairleaddriftoften
 - name: FairleadConntrackSlow
   interval: 1m
@@ -644,7 +685,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "info"}
       exp_annotations:
-        summary: "The agent of node w1 looks through conntrack 25% of the time."
+        summary: "The agent on node w1 spends 25% of its time scanning the conntrack table."
+        description: "Remove fewer endpoints at a time, or reduce the size of the conntrack table."
         runbook: deploy/observability/README.md#fairleadconntrackslow
 - name: FairleadDnsErrors
   interval: 1m
@@ -660,7 +702,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "Server n1 answers 10% of DNS questions with SERVFAIL."
+        summary: "Server n1 answers 10% of DNS queries with SERVFAIL."
+        description: "Check whether the server has lost contact with the quorum or is overloaded."
         runbook: deploy/observability/README.md#fairleaddnserrors
 - name: FairleadDnsSlow
   interval: 1m
@@ -677,7 +720,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 needs 497.5ms (p99) for a DNS answer."
+        summary: "The p99 DNS latency on server n1 is 497.5ms."
+        description: "Queries wait for a round trip to a quorum. Check the network between servers and their CPU load."
         runbook: deploy/observability/README.md#fairleaddnsslow
 - name: FairleadDnsOverloaded
   interval: 1m
@@ -692,7 +736,8 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 gets more DNS questions than it can answer."
+        summary: "Server n1 is overloaded with DNS queries."
+        description: "It answers the excess with SERVFAIL. Spread the clients across all servers, or enable DNS caching on the clients."
         runbook: deploy/observability/README.md#fairleaddnsoverloaded
 - name: FairleadDnsStale
   interval: 1m
@@ -709,11 +754,13 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 reaches no quorum: its DNS answers may be old."
+        summary: "Server n1 cannot reach a quorum, so its DNS answers may be stale."
+        description: "Run `fairlead status`, and restore the quorum or this server's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
     - exp_labels: {job: "fairlead", role: "server", node: "n2", severity: "warning"}
       exp_annotations:
-        summary: "Server n2 reaches no quorum: its DNS answers may be old."
+        summary: "Server n2 cannot reach a quorum, so its DNS answers may be stale."
+        description: "Run `fairlead status`, and restore the quorum or this server's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
 - name: FairleadDnsUnavailable
   interval: 1m
@@ -728,5 +775,6 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "Server n1 has nothing fresh enough to answer DNS from."
+        summary: "Server n1 is failing DNS queries because it has no sufficiently recent state."
+        description: "It answers with SERVFAIL. Run `fairlead status`, and restore the quorum or this server's connection to it."
         runbook: deploy/observability/README.md#fairleaddnsstale
