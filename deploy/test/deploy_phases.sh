@@ -247,7 +247,7 @@ phase_reset() {
   step "reset"
   fl delete svc web > /dev/null 2>&1 || true
   play reset || true
-  grep -q 'say -e fairlead_confirm=reset' "$last_play" || fail "reset does not ask whether it is meant"
+  grep -q 'pass -e fairlead_confirm=reset' "$last_play" || fail "reset does not ask whether it is meant"
   play reset -e fairlead_confirm=reset || fail "reset fails"
   for one in $(members agents); do
     picture "$one" | diff "$run/before-$one" - || fail "reset left something on $one, or took too much"

@@ -1,6 +1,6 @@
 ---
 # Hosts that are new in the inventory. Only a cluster that is well takes them in.
-- name: Check the cluster before
+- name: Check cluster health before the change
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -8,10 +8,10 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Ask whether all is well
+    - name: Check cluster health
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: well
 
-- name: Let them in
+- name: Join the new hosts
   ansible.builtin.import_playbook: fairlead.fairlead.site

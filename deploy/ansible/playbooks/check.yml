@@ -5,7 +5,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Look at every node and member
+    - name: Check every node and member
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: check

@@ -10,13 +10,13 @@
     - role: fairlead.fairlead.prereq
     - role: fairlead.fairlead.firewall
   tasks:
-    - name: Bring the program
+    - name: Upload the Fairlead package or binary
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: stage
 
     # Where there is one, it is exchanged host by host, below.
-    - name: Install the program
+    - name: Install Fairlead
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: install

@@ -1,7 +1,7 @@
 ---
 # One host leaves, as a server, as a node, or as both: -e fairlead_node=NAME. One that is dead for good: also -e fairlead_dead=true.
 # Afterwards take it out of the inventory.
-- name: Check what is asked
+- name: Validate the playbook arguments
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -12,16 +12,16 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Check the name
+    - name: Validate the host name
       ansible.builtin.assert:
         that:
           - fairlead_node | default('') in groups['servers'] + groups['agents'] | default([])
           - fairlead_server_names | length > 0
-        fail_msg: "-e fairlead_node=NAME: a host of the inventory, and not the last server"
+        fail_msg: "Pass -e fairlead_node=NAME, where NAME is a host in the inventory other than the last server"
         quiet: true
       run_once: true
 
-- name: Ask the others for names
+- name: Update DNS resolvers on the remaining hosts
   hosts: servers:agents:!{{ fairlead_node | default('unnamed') }}
   become: true
   gather_facts: false
@@ -30,37 +30,37 @@
   roles:
     - role: fairlead.fairlead.dns_client
 
-- name: Take it out of the cluster
+- name: Remove the host from the cluster
   hosts: servers:!{{ fairlead_node | default('unnamed') }}
   become: true
   gather_facts: false
   vars:
     fairlead_without: "{{ fairlead_node }}"
   tasks:
-    - name: Take it out of the cluster
+    - name: Remove the host from the cluster
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: leave
 
-- name: Remove everything from it
+- name: Uninstall Fairlead from the removed host
   hosts: "{{ fairlead_node | default('unnamed') }}"
   become: true
   gather_facts: false
   tasks:
-    - name: Remove everything
+    - name: Uninstall Fairlead and delete its data
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: reset
       when: not fairlead_dead | default(false) | bool
 
-- name: Forget the node
+- name: Delete the Node object
   hosts: servers:!{{ fairlead_node | default('unnamed') }}
   become: true
   gather_facts: false
   vars:
     fairlead_without: "{{ fairlead_node }}"
   tasks:
-    - name: Forget the node
+    - name: Delete the Node object
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: forget

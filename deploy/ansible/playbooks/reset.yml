@@ -1,18 +1,18 @@
 ---
 # Nothing is left, the cluster's data and keys included: -e fairlead_confirm=reset
-- name: Remove everything
+- name: Uninstall Fairlead and delete its data
   hosts: servers:agents
   become: true
   gather_facts: false
   tasks:
-    - name: Check that this is meant
+    - name: Require confirmation
       ansible.builtin.assert:
         that: fairlead_confirm | default('') == 'reset'
-        fail_msg: "The cluster's data and keys will be gone from {{ ansible_play_hosts | join(', ') }}: say -e fairlead_confirm=reset"
+        fail_msg: "This deletes the cluster's data and keys from {{ ansible_play_hosts | join(', ') }}. To confirm, pass -e fairlead_confirm=reset"
         quiet: true
       run_once: true
 
-    - name: Remove everything
+    - name: Uninstall Fairlead and delete its data
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: reset

@@ -6,10 +6,10 @@
   connection: local
   gather_facts: false
   tasks:
-    - name: Check that it is there
+    - name: Check that the snapshot file exists
       ansible.builtin.assert:
         that: fairlead_backup | default('') is file
-        fail_msg: "-e fairlead_backup=FILE.snapshot: a file that fairlead.fairlead.backup or `fairlead snapshot save` made"
+        fail_msg: "Pass -e fairlead_backup=FILE, where FILE is a snapshot from fairlead.fairlead.backup or `fairlead snapshot save`"
         quiet: true
 
 - name: Prepare every host
@@ -26,7 +26,7 @@
         name: fairlead-server.service
         state: stopped
 
-- name: Make their data of the backup
+- name: Restore the servers from the snapshot
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -34,10 +34,10 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Make the server's data
+    - name: Restore the server's data directory
       ansible.builtin.include_role:
         name: fairlead.fairlead.server
         tasks_from: restore
 
-- name: Bring the cluster up
+- name: Start the cluster
   ansible.builtin.import_playbook: fairlead.fairlead.site

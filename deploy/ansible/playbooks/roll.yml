@@ -1,6 +1,6 @@
 ---
 # Hosts that run something else than they have, one after the other. Part of site and upgrade.
-- name: See which servers, and in which order
+- name: Plan the rolling update of the servers
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -8,13 +8,13 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Put the servers into order
+    - name: Determine the server update order
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: order
       when: not ansible_check_mode
 
-- name: Exchange the servers
+- name: Update the servers
   hosts: fairlead_rolling
   serial: 1
   any_errors_fatal: true
@@ -22,12 +22,12 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Exchange the server
+    - name: Update the server
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: roll_server
 
-- name: See which nodes
+- name: Plan the rolling update of the agents
   hosts: agents
   any_errors_fatal: true
   become: true
@@ -35,13 +35,13 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Put them into a group
+    - name: Group the agents to update
       ansible.builtin.group_by:
         key: "{{ 'fairlead_rolling_agents' if fairlead_host.differs or fairlead_host.agent.stale else 'fairlead_current_agents' }}"
       changed_when: false
       when: not ansible_check_mode
 
-- name: Exchange the agents
+- name: Update the agents
   hosts: fairlead_rolling_agents
   serial: "{{ fairlead_agents_at_once | default('20%') }}"
   any_errors_fatal: true
@@ -49,7 +49,7 @@
   become: true
   gather_facts: false
   tasks:
-    - name: Exchange the agent
+    - name: Update the agent
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: roll_agent

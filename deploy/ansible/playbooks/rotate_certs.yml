@@ -2,7 +2,7 @@
 # New authorities, and new certificates of everybody: servers by themselves, the administrator's here, nodes' by joining anew, a fifth
 # at a time. With -e fairlead_retire=true the old authorities are trusted no longer: users whose configuration an old one signed
 # need a new one (`fairlead user create`). Traffic goes on. Broken off, it goes on where it was when run again.
-- name: Make new authorities
+- name: Rotate the CAs
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -10,7 +10,7 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Make new authorities
+    - name: Rotate the CAs
       ansible.builtin.include_role:
         name: fairlead.fairlead.server
         tasks_from: rotate
@@ -30,7 +30,7 @@
         name: fairlead.fairlead.agent
         tasks_from: renew
 
-- name: Trust the old authorities no longer
+- name: Retire the old CAs
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -38,11 +38,11 @@
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
-    - name: Retire the old authorities
+    - name: Retire the old CAs
       ansible.builtin.include_role:
         name: fairlead.fairlead.server
         tasks_from: retire
       when: fairlead_retire | default(false) | bool
 
-- name: Check the cluster after
+- name: Check cluster health after the change
   ansible.builtin.import_playbook: fairlead.fairlead.check

@@ -3,7 +3,7 @@
 - name: Prepare every host
   ansible.builtin.import_playbook: fairlead.fairlead.prepare
 
-- name: Found the cluster, or join it
+- name: Bootstrap or join the cluster
   hosts: servers
   any_errors_fatal: true
   become: true
@@ -11,7 +11,7 @@
   roles:
     - role: fairlead.fairlead.server
 
-- name: Let nodes join
+- name: Join the nodes
   hosts: agents
   any_errors_fatal: true
   become: true
@@ -19,10 +19,10 @@
   roles:
     - role: fairlead.fairlead.agent
 
-- name: Exchange programs and settings, host by host
+- name: Roll out binary and configuration changes
   ansible.builtin.import_playbook: fairlead.fairlead.roll
 
-- name: Resolve the names of services
+- name: Configure DNS resolution for Services
   hosts: servers:agents
   any_errors_fatal: true
   become: true

@@ -1,5 +1,5 @@
 ---
-- name: Write the settings
+- name: Write the configuration file
   ansible.builtin.template:
     src: agent.toml.j2
     dest: /etc/fairlead/agent.toml
@@ -7,7 +7,7 @@
     group: root
     mode: "0644"
 
-- name: Let a new node join
+- name: Prepare a new node to join
   ansible.builtin.include_tasks: token.yml
   when:
     - not fairlead_host.agent.joined
@@ -20,7 +20,7 @@
     state: started
   when: fairlead_host.agent.known or not ansible_check_mode
 
-- name: Wait until the node is in
+- name: Wait for the node to join
   ansible.builtin.wait_for:
     path: /var/lib/fairlead/agent/node.pem
     timeout: "{{ agent_patience }}"
@@ -28,7 +28,7 @@
     - not fairlead_host.agent.joined
     - not ansible_check_mode
 
-- name: Forget the token
+- name: Remove the join token
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

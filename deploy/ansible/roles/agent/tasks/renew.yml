@@ -1,6 +1,6 @@
 ---
 # The rules stay in the kernel while the agent restarts.
-- name: Get a new certificate
+- name: Renew the node certificate
   ansible.builtin.command:
     argv: [runuser, --user, fairlead-agent, --, /usr/bin/fairlead, --config, /etc/fairlead/agent.toml, agent, renew]
   changed_when: true

@@ -1,6 +1,6 @@
 ---
 # The token lives in memory only, and is good for one who joins.
-- name: Make a token
+- name: Create a join token
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['token', 'create', '--role', 'agent', '--single-use', '--ttl', '15m', '--description', inventory_hostname] }}"
   delegate_to: "{{ fairlead_speaker }}"
@@ -8,7 +8,7 @@
   changed_when: true
   no_log: true
 
-- name: Make a place for it
+- name: Create the directory for the join token
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -19,7 +19,7 @@
     - /run/fairlead-join
     - /run/systemd/system/fairlead-agent.service.d
 
-- name: Give it to the agent
+- name: Pass the join token to the agent
   ansible.builtin.copy:
     content: "{{ item.content }}"
     dest: "{{ item.dest }}"
@@ -33,7 +33,7 @@
     label: "{{ item.dest }}"
   no_log: true
 
-- name: Let systemd read it
+- name: Reload systemd
   ansible.builtin.systemd_service:
     name: fairlead-agent.service
     daemon_reload: true

@@ -1,5 +1,5 @@
 ---
-- name: See who resolves names here
+- name: Detect the host's DNS resolver
   ansible.builtin.command:
     argv: [systemctl, is-active, --quiet, systemd-resolved.service]
   register: dns_client_resolved
@@ -8,11 +8,11 @@
   check_mode: false
   when: dns_client_mode == 'auto'
 
-- name: Resolve names of services
+- name: Configure DNS resolution for Services
   ansible.builtin.include_tasks: "{{ dns_client_chosen }}.yml"
   when: dns_client_chosen != 'none'
 
-- name: Try a name
+- name: Test DNS resolution
   ansible.builtin.command:
     argv: [getent, ahosts, "{{ dns_client_probe }}"]
   register: dns_client_tried

@@ -1,18 +1,18 @@
 ---
-- name: Look at the list of name servers
+- name: Inspect /etc/resolv.conf
   ansible.builtin.stat:
     path: /etc/resolv.conf
   register: dns_client_file
 
-- name: Check that nobody else writes it
+- name: Check that no other program manages /etc/resolv.conf
   ansible.builtin.assert:
     that: not dns_client_file.stat.exists or not dns_client_file.stat.islnk
     fail_msg: >-
-      /etc/resolv.conf is a link to {{ dns_client_file.stat.lnk_source | default('') }}, which another program writes: install systemd-resolved,
-      or tell that program of {{ dns_client_servers | join(', ') }} for ~{{ dns_client_domain }} and set dns_client_mode to none
+      /etc/resolv.conf is a symlink to {{ dns_client_file.stat.lnk_source | default('') }}, which another program manages. Install systemd-resolved,
+      or configure that program to use {{ dns_client_servers | join(', ') }} for ~{{ dns_client_domain }} and set dns_client_mode to none
     quiet: true
 
-- name: Keep the list as it was
+- name: Back up /etc/resolv.conf
   ansible.builtin.copy:
     src: /etc/resolv.conf
     dest: /etc/fairlead/resolv.conf.before
@@ -25,13 +25,13 @@
     - dns_client_file.stat.exists
     - not ansible_check_mode
 
-- name: Read it
+- name: Read the original resolv.conf
   ansible.builtin.slurp:
     src: "{{ '/etc/resolv.conf' if ansible_check_mode else '/etc/fairlead/resolv.conf.before' }}"
   register: dns_client_before
   when: dns_client_file.stat.exists
 
-- name: Name the servers that know the services
+- name: Add the Fairlead servers to /etc/resolv.conf
   ansible.builtin.template:
     src: resolv.conf.j2
     dest: /etc/resolv.conf

@@ -1,5 +1,5 @@
 ---
-- name: Make a place for the resolver's settings
+- name: Create the systemd-resolved drop-in directory
   ansible.builtin.file:
     path: /etc/systemd/resolved.conf.d
     state: directory
@@ -7,7 +7,7 @@
     group: root
     mode: "0755"
 
-- name: Tell the resolver who knows the services
+- name: Point systemd-resolved at the Fairlead servers
   ansible.builtin.template:
     src: resolved.conf.j2
     dest: /etc/systemd/resolved.conf.d/fairlead.conf
@@ -16,5 +16,5 @@
     mode: "0644"
   notify: Restart the resolver
 
-- name: Restart it now
+- name: Restart the resolver now if its configuration changed
   ansible.builtin.meta: flush_handlers

@@ -1,5 +1,5 @@
 ---
-- name: Make a place for backups
+- name: Create the backup directory
   ansible.builtin.file:
     path: "{{ fairlead_backups }}"
     state: directory
@@ -8,20 +8,20 @@
   become: false
   run_once: true
 
-- name: Save the state
+- name: Save a snapshot
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['snapshot', 'save', '--force', '/etc/fairlead/backup.snapshot'] }}"
   run_once: true
   changed_when: true
 
-- name: Check it
+- name: Verify the snapshot
   ansible.builtin.command:
     argv: [/usr/bin/fairlead, snapshot, status, /etc/fairlead/backup.snapshot, --output, json]
   register: fairlead_saved
   run_once: true
   changed_when: false
 
-- name: Fetch it
+- name: Download the snapshot
   ansible.builtin.fetch:
     src: "{{ item.src }}"
     dest: "{{ fairlead_backups }}/{{ fairlead_saved_name }}.{{ item.as }}"
@@ -35,7 +35,7 @@
   vars:
     fairlead_saved_name: "{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}"
 
-- name: Let nobody else read it
+- name: Restrict the snapshot's permissions
   ansible.builtin.file:
     path: "{{ fairlead_backups }}/{{ fairlead_saved_name }}.{{ item }}"
     mode: "0600"
@@ -46,13 +46,13 @@
   vars:
     fairlead_saved_name: "{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}"
 
-- name: Remove it from the server
+- name: Remove the snapshot from the server
   ansible.builtin.file:
     path: /etc/fairlead/backup.snapshot
     state: absent
   run_once: true
 
-- name: Say where it is
+- name: Print the snapshot's path
   ansible.builtin.debug:
     msg: >-
       {{ fairlead_backups }}/{{ (fairlead_saved.stdout | from_json).clusterId }}-{{ (fairlead_saved.stdout | from_json).revision }}.snapshot

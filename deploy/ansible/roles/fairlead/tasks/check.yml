@@ -1,6 +1,6 @@
 ---
 # Of all servers the first that is reached asks.
-- name: Ask whether all is well
+- name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"
   register: fairlead_checked
@@ -11,7 +11,7 @@
   delay: 3
   until: fairlead_checked.rc == 0
 
-- name: Ask every server for the members
+- name: Get the cluster status
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
   register: fairlead_status
@@ -21,7 +21,7 @@
   delay: 3
   until: fairlead_status.rc == 0 and (fairlead_status.stdout | from_json).members | rejectattr('error', 'equalto', '') | length == 0
 
-- name: Say what is wrong
+- name: Report failed health checks
   ansible.builtin.assert:
     that:
       - fairlead_checked.rc == 0

@@ -1,12 +1,12 @@
 ---
-- name: See whether the node is known
+- name: List the nodes
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['get', 'nodes', '--output', 'name'] }}"
   register: fairlead_nodes
   run_once: true
   changed_when: false
 
-- name: Forget it
+- name: Delete the Node object
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['delete', 'node', fairlead_without] }}"
   run_once: true

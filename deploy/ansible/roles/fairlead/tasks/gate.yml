@@ -1,6 +1,6 @@
 ---
 # This server is in, every member is well and up to date, every node serves what it should.
-- name: Wait until this server is well
+- name: Wait for a leader and healthy members
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
   register: fairlead_gate

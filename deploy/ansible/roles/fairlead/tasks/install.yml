@@ -12,10 +12,10 @@
     - fairlead_staged.endswith('.deb')
     - fairlead_host.differs
 
-- name: Install the program
+- name: Install Fairlead
   when: not fairlead_staged.endswith('.deb')
   block:
-    - name: Put the program into place
+    - name: Install the binary
       ansible.builtin.copy:
         src: "{{ fairlead_staged }}"
         dest: /usr/bin/fairlead
@@ -25,7 +25,7 @@
         mode: "0755"
       when: fairlead_host.differs
 
-    - name: Put units, users and folders into place
+    - name: Install the systemd units, sysusers and tmpfiles configuration
       ansible.builtin.copy:
         src: "{{ item.src }}"
         dest: "{{ item.dest }}"
@@ -40,16 +40,16 @@
       loop_control:
         label: "{{ item.dest }}"
 
-    - name: Make the users
+    - name: Create the system users
       ansible.builtin.command:
         argv: [systemd-sysusers, fairlead.conf]
       changed_when: not fairlead_host.users
 
-    - name: Make the folders
+    - name: Create the directories
       ansible.builtin.command:
         argv: [systemd-tmpfiles, --create, fairlead.conf]
       changed_when: false
 
-- name: Let systemd learn of the units
+- name: Reload systemd
   ansible.builtin.systemd_service:
     daemon_reload: true

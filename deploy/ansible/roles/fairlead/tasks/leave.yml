@@ -1,13 +1,13 @@
 ---
 # Of all servers one speaks. What has left already is left alone.
-- name: Ask who is in
+- name: List the members and nodes
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['status', '--output', 'json'] }}"
   register: fairlead_in
   run_once: true
   changed_when: false
 
-- name: Let no new connection go to the node
+- name: Drain the node
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['drain', 'node', fairlead_without, '--grace', fairlead_drain_grace] }}"
   run_once: true
@@ -19,13 +19,13 @@
     not fairlead_dead | default(false) | bool
     and (fairlead_in.stdout | from_json).nodes | selectattr('name', 'equalto', fairlead_without) | selectattr('live') | length > 0
 
-- name: Say what the drain met
+- name: Print drain errors
   ansible.builtin.debug:
     msg: "{{ fairlead_drained.stderr_lines }}"
   run_once: true
   when: fairlead_drained.rc | default(0) != 0
 
-- name: Let it be a member no longer
+- name: Remove the member
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['member', 'remove', fairlead_without] }}"
   run_once: true

@@ -7,34 +7,34 @@
   loop:
     - about: servers
       holds: "{{ fairlead_server_names | length > 0 }}"
-      otherwise: The inventory's group `servers` is empty
+      otherwise: The inventory group `servers` is empty
     - about: number of servers
       holds: "{{ fairlead_server_names | length <= 5 }}"
-      otherwise: At most five servers vote well, and the group `servers` has {{ fairlead_server_names | length }}
+      otherwise: At most five servers are supported, but the group `servers` has {{ fairlead_server_names | length }}
     - about: address
       holds: "{{ fairlead_addresses[inventory_hostname] is match('^([0-9.]+|[0-9a-fA-F:]*:[0-9a-fA-F:]+)$') }}"
       otherwise: >-
-        {{ fairlead_addresses[inventory_hostname] }} is no IP address: give {{ inventory_hostname }} the variable fairlead_address, the
+        {{ fairlead_addresses[inventory_hostname] }} is not an IP address. Set fairlead_address for {{ inventory_hostname }} to the
         address at which other hosts reach it
     - about: addresses
       holds: "{{ fairlead_addresses.values() | unique | length == fairlead_addresses | length }}"
-      otherwise: Two hosts of the inventory have the same address
+      otherwise: Two hosts in the inventory have the same address
     - about: name
       holds: "{{ inventory_hostname is match('^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$') }}"
-      otherwise: "{{ inventory_hostname }} is no name for a node: small letters, digits, - and ."
+      otherwise: "{{ inventory_hostname }} is not a valid node name: use lowercase letters, digits, '-' and '.'"
     - about: program
       holds: "{{ not fairlead_file or fairlead_file is file }}"
-      otherwise: "fairlead_file: {{ fairlead_file }} is not there"
+      otherwise: "fairlead_file: {{ fairlead_file }} does not exist or is not a file"
   loop_control:
     label: "{{ item.about }}"
 
-- name: Look at the host
+- name: Gather Fairlead host facts
   fairlead.fairlead.host_info:
     staged: "{{ fairlead_staged }}"
   register: fairlead_host
 
-- name: Check that there is a program
+- name: Check that a package or binary is available
   ansible.builtin.assert:
     that: fairlead_file != '' or fairlead_host.installed != ''
-    fail_msg: "fairlead_file: say where the Debian package or the program is, on the machine that runs Ansible"
+    fail_msg: "Set fairlead_file to the path of the Debian package or binary on the Ansible control node"
     quiet: true

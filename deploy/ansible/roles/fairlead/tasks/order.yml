@@ -1,5 +1,5 @@
 ---
-- name: Ask who leads
+- name: Find the leader
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['status', '--output', 'json'] }}"
   register: fairlead_led
@@ -9,7 +9,7 @@
   delay: 3
   until: fairlead_led.rc == 0
 
-- name: Followers first, the leader last
+- name: Order the followers before the leader
   ansible.builtin.add_host:
     name: "{{ item }}"
     groups: [fairlead_rolling]

@@ -1,10 +1,10 @@
 ---
 # Everything of Fairlead goes from the host: what runs, its rules, its data and keys, its users, and what the roles set.
-- name: Look at the host
+- name: Gather Fairlead host facts
   fairlead.fairlead.host_info:
   register: fairlead_host
 
-- name: Stop what runs
+- name: Stop the Fairlead services
   ansible.builtin.systemd_service:
     name: "{{ item.name }}.service"
     enabled: false
@@ -24,7 +24,7 @@
   changed_when: true
   when: fairlead_host.installed != ''
 
-- name: Set the kernel as it was
+- name: Restore the original sysctls
   ansible.builtin.command:
     argv: [sysctl, --ignore, --load, /etc/fairlead/sysctl.before]
     removes: /etc/fairlead/sysctl.before
@@ -36,12 +36,12 @@
     - "'ermission denied' not in fairlead_unset.stderr"
     - "'Invalid argument' not in fairlead_unset.stderr"
 
-- name: Look for the list of name servers as it was
+- name: Look for the resolv.conf backup
   ansible.builtin.stat:
     path: /etc/fairlead/resolv.conf.before
   register: fairlead_before
 
-- name: Put it back
+- name: Restore /etc/resolv.conf
   ansible.builtin.copy:
     src: /etc/fairlead/resolv.conf.before
     dest: /etc/resolv.conf
@@ -51,13 +51,13 @@
     mode: "0644"
   when: fairlead_before.stat.exists
 
-- name: Forget the name servers
+- name: Remove the systemd-resolved drop-in
   ansible.builtin.file:
     path: /etc/systemd/resolved.conf.d/fairlead.conf
     state: absent
   register: fairlead_unresolved
 
-- name: Let the resolver forget them
+- name: Restart systemd-resolved
   ansible.builtin.systemd_service:
     name: systemd-resolved.service
     state: restarted
@@ -103,13 +103,13 @@
     state: absent
   loop: [fairlead, fairlead-agent]
 
-- name: Remove folders that were made and are empty
+- name: Remove empty directories created during installation
   ansible.builtin.command:
     argv: [rmdir, --ignore-fail-on-non-empty, /etc/systemd/resolved.conf.d]
     removes: /etc/systemd/resolved.conf.d
   when: fairlead_unresolved is changed # noqa: no-handler
 
-- name: Let systemd forget the units
+- name: Reload systemd
   ansible.builtin.systemd_service:
     daemon_reload: true
   when: fairlead_files is changed # noqa: no-handler

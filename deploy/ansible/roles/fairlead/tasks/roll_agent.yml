@@ -1,15 +1,15 @@
 ---
 # Rules stay in the kernel while an agent is away.
-- name: Install
+- name: Install Fairlead
   ansible.builtin.include_tasks: install.yml
   when: fairlead_host.differs
 
-- name: Look at the host again
+- name: Refresh Fairlead host facts
   fairlead.fairlead.host_info:
     staged: "{{ fairlead_staged }}"
   register: fairlead_host
 
-- name: Restart what is older
+- name: Restart the service if its binary or configuration changed
   ansible.builtin.systemd_service:
     name: fairlead-agent.service
     state: restarted

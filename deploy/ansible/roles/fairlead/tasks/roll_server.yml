@@ -1,13 +1,13 @@
 ---
-- name: Check the cluster before
+- name: Check cluster health before the change
   ansible.builtin.include_tasks: gate.yml
 
-- name: Hand over
+- name: Hand over leadership
   when:
     - (fairlead_gate.stdout | from_json).members | selectattr('voter') | length > 1
     - (fairlead_gate.stdout | from_json).members | selectattr('leader') | map(attribute='name') | list == [inventory_hostname]
   block:
-    - name: Let another server lead
+    - name: Transfer leadership to another server
       ansible.builtin.command:
         argv: "{{ fairlead_cli + ['operator', 'transfer-leader'] }}"
       register: fairlead_transferred
@@ -16,7 +16,7 @@
       delay: 2
       until: fairlead_transferred.rc == 0
 
-    - name: Wait until another server leads
+    - name: Wait for the new leader
       ansible.builtin.command:
         argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
       register: fairlead_gate
@@ -27,20 +27,20 @@
         fairlead_gate.rc == 0
         and (fairlead_gate.stdout | from_json).members | selectattr('leader') | rejectattr('name', 'equalto', inventory_hostname) | length == 1
 
-- name: Install
+- name: Install Fairlead
   ansible.builtin.include_tasks: install.yml
   when: fairlead_host.differs
 
-- name: Look at the host again
+- name: Refresh Fairlead host facts
   fairlead.fairlead.host_info:
     staged: "{{ fairlead_staged }}"
   register: fairlead_host
 
-- name: Restart what is older
+- name: Restart the service if its binary or configuration changed
   ansible.builtin.systemd_service:
     name: fairlead-server.service
     state: restarted
   when: fairlead_host.server.stale
 
-- name: Check the cluster after
+- name: Check cluster health after the change
   ansible.builtin.include_tasks: gate.yml

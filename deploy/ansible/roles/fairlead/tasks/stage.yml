@@ -1,6 +1,6 @@
 ---
 # Beside what is installed: nothing that runs changes.
-- name: Make a place for the program
+- name: Create the staging directory
   ansible.builtin.file:
     path: "{{ fairlead_staging }}"
     state: directory
@@ -9,7 +9,7 @@
     mode: "0755"
   when: fairlead_file != ''
 
-- name: Bring the program
+- name: Upload the Fairlead package or binary
   ansible.builtin.copy:
     src: "{{ fairlead_file }}"
     dest: "{{ fairlead_staged }}"
@@ -18,7 +18,7 @@
     mode: "{{ '0644' if fairlead_staged.endswith('.deb') else '0755' }}"
   when: fairlead_file != ''
 
-- name: Look at the host again
+- name: Refresh Fairlead host facts
   fairlead.fairlead.host_info:
     staged: "{{ fairlead_staged }}"
   register: fairlead_host

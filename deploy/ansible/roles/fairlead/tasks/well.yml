@@ -1,12 +1,12 @@
 ---
-- name: Check that there is a cluster
+- name: Check that a cluster exists
   ansible.builtin.assert:
     that: fairlead_members_here | length > 0
-    fail_msg: "No server of the inventory has a cluster's data: fairlead.fairlead.site founds one"
+    fail_msg: "No server in the inventory has cluster data. Run fairlead.fairlead.site to create a cluster"
     quiet: true
   run_once: true
 
-- name: Ask whether all is well
+- name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"
   delegate_to: "{{ fairlead_members_here | first }}"

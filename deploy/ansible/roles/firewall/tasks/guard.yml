@@ -1,5 +1,5 @@
 ---
-- name: Write the rules
+- name: Write the firewall rules
   ansible.builtin.template:
     src: firewall.nft.j2
     dest: /etc/fairlead/firewall.nft
@@ -10,7 +10,7 @@
     validate: nft --check --file %s
   notify: Load the rules
 
-- name: Write their unit
+- name: Install the firewall unit
   ansible.builtin.template:
     src: fairlead-firewall.service.j2
     dest: /etc/systemd/system/fairlead-firewall.service
@@ -19,7 +19,7 @@
     mode: "0644"
   notify: Load the rules
 
-- name: Load them at every boot
+- name: Enable the firewall unit
   ansible.builtin.systemd_service:
     name: fairlead-firewall.service
     daemon_reload: true
@@ -27,5 +27,5 @@
     state: started
   when: fairlead_host.firewall.known or not ansible_check_mode
 
-- name: Load them now
+- name: Load changed firewall rules now
   ansible.builtin.meta: flush_handlers

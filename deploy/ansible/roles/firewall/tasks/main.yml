@@ -1,3 +1,3 @@
 ---
-- name: Guard the ports
+- name: Configure the firewall for Fairlead's ports
   ansible.builtin.include_tasks: "{{ firewall_mode }}.yml"

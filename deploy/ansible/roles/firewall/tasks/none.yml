@@ -1,5 +1,5 @@
 ---
-- name: Stop guarding
+- name: Stop the firewall unit
   ansible.builtin.systemd_service:
     name: fairlead-firewall.service
     enabled: false
@@ -9,7 +9,7 @@
     - firewall_stopped is failed
     - "'Could not find the requested service' not in firewall_stopped.msg | default('')"
 
-- name: Remove the rules
+- name: Remove the firewall rules
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -1,12 +1,12 @@
 ---
-- name: Install what an agent calls
+- name: Install the agent's dependencies
   ansible.builtin.apt:
     name: "{{ prereq_packages }}"
     state: present
     install_recommends: false
     lock_timeout: 300
 
-- name: Make a place for settings
+- name: Create the configuration directories
   ansible.builtin.file:
     path: /etc/fairlead
     state: directory
@@ -14,7 +14,7 @@
     group: root
     mode: "0755"
 
-- name: Name the kernel modules
+- name: Configure the kernel modules to load at boot
   ansible.builtin.template:
     src: modules.conf.j2
     dest: /etc/modules-load.d/fairlead.conf
@@ -26,12 +26,12 @@
 - name: Load the modules now
   ansible.builtin.meta: flush_handlers
 
-- name: Keep what the kernel was set to
+- name: Save the original sysctls
   ansible.builtin.command:
     argv: "{{ ['/bin/sh', '-ec', prereq_keep, 'sh'] + (prereq_settings | dictsort | map('first') | list) }}"
     creates: /etc/fairlead/sysctl.before
 
-- name: Set the kernel
+- name: Write the sysctl configuration
   ansible.builtin.template:
     src: sysctl.conf.j2
     dest: /etc/sysctl.d/90-fairlead.conf
@@ -40,5 +40,5 @@
     mode: "0644"
   notify: Apply the kernel settings
 
-- name: Apply them now
+- name: Apply changed sysctls now
   ansible.builtin.meta: flush_handlers

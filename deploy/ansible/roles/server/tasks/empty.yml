@@ -1,5 +1,5 @@
 ---
-- name: Look for the server
+- name: Gather Fairlead host facts
   fairlead.fairlead.host_info:
   register: server_emptied
 
@@ -9,12 +9,12 @@
     state: stopped
   when: server_emptied.server.known | default(false)
 
-- name: Keep what it had
+- name: Move the data directory aside
   ansible.builtin.command:
     argv: [mv, --no-target-directory, /var/lib/fairlead/server, "/var/lib/fairlead/server.before-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"]
     removes: /var/lib/fairlead/server/db
 
-- name: Remove its keys
+- name: Remove any remaining server keys
   ansible.builtin.file:
     path: /var/lib/fairlead/server
     state: absent

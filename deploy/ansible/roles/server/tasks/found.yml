@@ -1,7 +1,7 @@
 ---
 # The founders' authorities are made once, on one of them. Until all is done the folder says that a founding is on: a run that
 # was broken off goes on from there.
-- name: Make a place for the founding
+- name: Create the bootstrap directory
   ansible.builtin.file:
     path: "{{ server_founding_dir }}"
     state: directory
@@ -10,7 +10,7 @@
     mode: "0700"
   when: inventory_hostname == server_founding_host
 
-- name: Note who founds
+- name: Record the initial members
   ansible.builtin.copy:
     content: "{{ server_founders }}\n"
     dest: "{{ server_founding_dir }}/founders"
@@ -19,7 +19,7 @@
     mode: "0600"
   when: inventory_hostname == server_founding_host
 
-- name: Clear away half of the authorities
+- name: Remove incomplete CAs from an interrupted run
   ansible.builtin.file:
     path: "{{ server_founding_dir }}/made"
     state: absent
@@ -28,13 +28,13 @@
     - not fairlead_host.founding.complete
     - server_living | length == 0
 
-- name: Make the authorities and the administrator
+- name: Create the CAs and administrator credentials
   ansible.builtin.command:
     argv: [/usr/bin/fairlead, --server, "{{ fairlead_servers }}", cert, init, "{{ server_founding_dir }}/made"]
     creates: "{{ server_founding_dir }}/made/admin.yaml"
   when: inventory_hostname == server_founding_host
 
-- name: Read the authorities
+- name: Read the CAs
   ansible.builtin.slurp:
     src: "{{ server_founding_dir }}/made/ca/{{ item }}.pem"
   loop: [client, peer]
@@ -43,7 +43,7 @@
   no_log: true
   when: server_new and not server_found.certificates
 
-- name: Make the server's folders
+- name: Create the server's directories
   ansible.builtin.file:
     path: "/var/lib/fairlead/server{{ item }}"
     state: directory
@@ -53,7 +53,7 @@
   loop: ["", /pki, /pki/ca]
   when: server_new and not server_found.certificates
 
-- name: Give the authorities to the founder
+- name: Install the CAs on the initial member
   ansible.builtin.copy:
     content: "{{ item.content | b64decode }}"
     dest: "/var/lib/fairlead/server/pki/ca/{{ item.item }}.pem"

@@ -1,18 +1,18 @@
 ---
-- name: Found the cluster
+- name: Bootstrap the cluster
   ansible.builtin.include_tasks: found.yml
   when:
     - server_founding
     - not ansible_check_mode
 
-- name: Check that a lost server is not taken for a new one
+- name: Check for an existing member that has lost its data
   ansible.builtin.include_tasks: lost.yml
   when:
     - server_new
     - not server_founding
     - not ansible_check_mode
 
-- name: Write the settings
+- name: Write the configuration file
   ansible.builtin.template:
     src: server.toml.j2
     dest: /etc/fairlead/server.toml
@@ -20,7 +20,7 @@
     group: root
     mode: "0644"
 
-- name: Let a new server join
+- name: Prepare a new server to join
   ansible.builtin.include_tasks: token.yml
   when:
     - server_join != ''
@@ -34,12 +34,12 @@
     state: started
   when: fairlead_host.server.known or not ansible_check_mode
 
-- name: Give the administrator's configuration to every server
+- name: Copy the administrator's configuration to every server
   ansible.builtin.include_tasks: admin.yml
   when:
     - not fairlead_host.admin
     - not ansible_check_mode
 
-- name: See that it is one of the cluster
+- name: Complete the server's membership
   ansible.builtin.include_tasks: member.yml
   when: not ansible_check_mode

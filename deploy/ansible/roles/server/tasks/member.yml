@@ -1,5 +1,5 @@
 ---
-- name: Wait until the server is in
+- name: Wait for the server to join
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
   register: server_status
@@ -10,7 +10,7 @@
     server_status.rc == 0 and (server_status.stdout | from_json).members | selectattr('leader') | length == 1
     and (server_status.stdout | from_json).members | selectattr('name', 'equalto', inventory_hostname) | selectattr('error', 'equalto', '') | length == 1
 
-- name: Let it vote
+- name: Promote the server to a voter
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['member', 'promote', inventory_hostname] }}"
   register: server_promoted
@@ -21,7 +21,7 @@
   when: >-
     (server_status.stdout | from_json).members | selectattr('name', 'equalto', inventory_hostname) | rejectattr('voter') | length > 0
 
-- name: Wait until the cluster keeps the authorities
+- name: Wait until the CAs are stored in the cluster
   ansible.builtin.wait_for:
     path: "/var/lib/fairlead/server/pki/ca/{{ item }}.pem"
     state: absent
@@ -29,7 +29,7 @@
   loop: [client, peer]
   when: server_founding
 
-- name: Forget the token and the founding
+- name: Remove the join token and bootstrap files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -1,12 +1,12 @@
 ---
-- name: Ask for the members
+- name: List the members
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
   register: server_lost
   changed_when: false
   failed_when: false
 
-- name: Make it the only member
+- name: Make this server the only member
   when: >-
     server_lost.rc != 0 or (server_lost.stdout | from_json).members | selectattr('leader') | length == 0
   block:
@@ -15,17 +15,17 @@
         name: fairlead-server.service
         state: stopped
 
-    - name: Say what would be done
+    - name: Preview the recovery
       ansible.builtin.command:
         argv: [runuser, --user, fairlead, --, /usr/bin/fairlead, operator, recover, --data-dir, /var/lib/fairlead/server]
       register: server_recovery
       changed_when: false
 
-    - name: Show it
+    - name: Print the recovery preview
       ansible.builtin.debug:
         msg: "{{ server_recovery.stdout_lines }}"
 
-    - name: Recover
+    - name: Recover from quorum loss
       ansible.builtin.command:
         argv: [runuser, --user, fairlead, --, /usr/bin/fairlead, operator, recover, --data-dir, /var/lib/fairlead/server, "--yes"]
       changed_when: true
@@ -35,7 +35,7 @@
         name: fairlead-server.service
         state: started
 
-- name: Wait until it leads
+- name: Wait for the server to become the leader
   ansible.builtin.command:
     argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
   register: server_alone

@@ -1,5 +1,5 @@
 ---
-- name: Bring the backup
+- name: Upload the snapshot
   ansible.builtin.copy:
     src: "{{ fairlead_backup }}"
     dest: /etc/fairlead/restore.snapshot
@@ -7,29 +7,29 @@
     group: root
     mode: "0600"
 
-- name: Check it
+- name: Verify the snapshot
   ansible.builtin.command:
     argv: [/usr/bin/fairlead, snapshot, status, /etc/fairlead/restore.snapshot]
   changed_when: false
 
-- name: Make the data beside what is here
+- name: Restore the snapshot to a temporary directory
   ansible.builtin.command:
     argv: [/usr/bin/fairlead, snapshot, restore, /etc/fairlead/restore.snapshot, --data-dir, /var/lib/fairlead/server.restored,
            --name, "{{ inventory_hostname }}", --initial-cluster, "{{ server_inventory_list }}"]
     creates: /var/lib/fairlead/server.restored
 
 # By the moment, so that a second restore keeps what the first one made, too.
-- name: Keep what was here
+- name: Move the existing data directory aside
   ansible.builtin.command:
     argv: [mv, --no-target-directory, /var/lib/fairlead/server, "/var/lib/fairlead/server.before-{{ now(utc=true, fmt='%Y%m%dT%H%M%SZ') }}"]
     removes: /var/lib/fairlead/server
 
-- name: Put the data into place
+- name: Move the restored data into place
   ansible.builtin.command:
     argv: [mv, --no-target-directory, /var/lib/fairlead/server.restored, /var/lib/fairlead/server]
     removes: /var/lib/fairlead/server.restored
 
-- name: Give it to the server's user
+- name: Set the owner of the data directory
   ansible.builtin.file:
     path: /var/lib/fairlead/server
     state: directory
@@ -37,7 +37,7 @@
     owner: fairlead
     group: fairlead
 
-- name: Write the settings
+- name: Write the configuration file
   ansible.builtin.template:
     src: server.toml.j2
     dest: /etc/fairlead/server.toml
@@ -48,7 +48,7 @@
     server_initial_cluster: "{{ server_inventory_list }}"
     server_join: ""
 
-- name: Bring the administrator's configuration
+- name: Upload the administrator's configuration
   ansible.builtin.copy:
     src: "{{ fairlead_backup | regex_replace('\\.snapshot$', '.admin.yaml') }}"
     dest: "{{ fairlead_admin }}"
@@ -57,7 +57,7 @@
     mode: "0600"
   when: fairlead_backup | regex_replace('\.snapshot$', '.admin.yaml') is file
 
-- name: Forget the backup and an old founding
+- name: Remove the uploaded snapshot and old bootstrap files
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

@@ -1,13 +1,13 @@
 ---
 # Every member's, node's and the administrator's certificate is new by now.
-- name: Look at the authorities
+- name: Get the CA status
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['cert', 'status'] }}"
   register: server_certs
   run_once: true
   changed_when: false
 
-- name: Trust the old ones no longer
+- name: Retire the old CA generations
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['cert', 'retire', item.split()[0], item.split()[2], '--force'] }}"
   run_once: true

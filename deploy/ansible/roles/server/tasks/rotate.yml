@@ -1,5 +1,5 @@
 ---
-- name: Look at the authorities
+- name: Get the CA status
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['cert', 'status'] }}"
   register: server_certs
@@ -7,7 +7,7 @@
   changed_when: false
 
 # An authority of less than a day ago that has a predecessor is that of a run that was broken off.
-- name: Make new authorities
+- name: Rotate the CAs
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['cert', 'rotate', item] }}"
   run_once: true
@@ -34,7 +34,7 @@
     and (server_certs_here.stdout_lines | select('match', '^peer of ') | map('split') | map(attribute=3) | first)
         >= (server_certs_here.stdout_lines | select('match', '^peer CA ') | map('split') | map(attribute=4) | last)
 
-- name: Make a new administrator's configuration
+- name: Create a new administrator configuration
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['user', 'create', 'admin', '--group', 'fairlead:admins'] }}"
   register: server_new_admin
@@ -42,7 +42,7 @@
   changed_when: true
   no_log: true
 
-- name: Write it on every server
+- name: Write the administrator's configuration on every server
   ansible.builtin.copy:
     content: "{{ server_new_admin.stdout }}\n"
     dest: "{{ fairlead_admin }}"

@@ -1,6 +1,6 @@
 ---
 # The token lives in memory only, and is good for one who joins.
-- name: Make a token
+- name: Create a join token
   ansible.builtin.command:
     argv: "{{ fairlead_cli + ['token', 'create', '--role', 'server', '--single-use', '--ttl', '15m', '--description', inventory_hostname] }}"
   delegate_to: "{{ server_living | first }}"
@@ -8,7 +8,7 @@
   changed_when: true
   no_log: true
 
-- name: Make a place for it
+- name: Create the directory for the join token
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -19,7 +19,7 @@
     - /run/fairlead-join
     - /run/systemd/system/fairlead-server.service.d
 
-- name: Give it to the server
+- name: Pass the join token to the server
   ansible.builtin.copy:
     content: "{{ item.content }}"
     dest: "{{ item.dest }}"
@@ -33,7 +33,7 @@
     label: "{{ item.dest }}"
   no_log: true
 
-- name: Let systemd read it
+- name: Reload systemd
   ansible.builtin.systemd_service:
     name: fairlead-server.service
     daemon_reload: true
