@@ -15,31 +15,31 @@ PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 .PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
 	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
-help: ## this list
+help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-16s %s\n", $$1, $$2}' Makefile
 
-demo: ## three servers, three nodes, nginx behind a Service and a killed leader, with real packets (as root)
+demo: ## run a demo with three servers, three nodes, an nginx Service and a leader failover (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
 	@$(BUILD) dev
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
-test: ## all tests (as root); FILTER='test(dns)' selects some; SKIP_UNIT=1 leaves out those of `make check`
+test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SKIP_UNIT=1 skips those that `make check` runs)
 	@$(PREPARE) build run vm test
 	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
 	@deploy/build/python-client.sh > /dev/null
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
-check: lint ## format, linters and unit tests; needs no root
+check: lint ## run the format check, linters and unit tests (does not need root)
 	@$(STAGE) "unit tests" deploy/build/test.sh unit
 
-test-deploy: ## the Ansible collection on Debian hosts, under load (as root; SHORT=1: three hosts; PROFILE=dev: the tests' build)
+test-deploy: ## test the Ansible collection on Debian hosts under load (needs root; SHORT=1 uses three hosts; PROFILE=dev builds faster)
 	@$(PREPARE) build run hosts
 	@$(BUILD) $(PROFILE)
 	$(if $(SHORT),,@deploy/build/version.sh later $(PROFILE) $(TARGET)/newer.bin)
 	@deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
 
-test-hosts: ## Docker, Podman, firewalls and unusual networks in every data plane (as root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
+test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual networks (needs root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
 	@$(PREPARE) build run vm host-profiles
 	@$(BUILD) $(PROFILE)
 	@deploy/test/hosts/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
@@ -49,31 +49,31 @@ fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/f
 	@deploy/build/rocksdb.sh
 	@deploy/build/fuzz.sh $(or $(SECONDS),60)
 
-build: ## the release binary, target/release/fairlead
+build: ## build the release binary, target/release/fairlead
 	@$(PREPARE) build
 	@$(BUILD) release
 
-deb: build ## the Debian package, in target/debian
+deb: build ## build the Debian package in target/debian
 	@$(PREPARE) deb
 	@deploy/build/deb.sh $(FAIRLEAD) $(TARGET)/debian
 
-tarball: build ## the release tarball, in target/dist
+tarball: build ## build the release tarball in target/dist
 	@$(PREPARE) deb
 	@deploy/build/tarball.sh $(FAIRLEAD) $(TARGET)/dist
 
-test-package: ## install, upgrade, remove and purge the package in a Debian container (as root; PROFILE=dev builds faster)
+test-package: ## test package install, upgrade, removal and purge in a Debian container (needs root; PROFILE=dev builds faster)
 	@$(PREPARE) build run units deb package
 	@deploy/test/units.sh
 	$(SOURCE_ROCKSDB) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
 
-bench: ## writes, reads and watches beside etcd; many nodes; endpoint change to first packet
+bench: ## benchmark writes, reads and watches against etcd, scaling to many nodes, and endpoint propagation latency
 	@$(PREPARE) build run bench
 	@$(BUILD) release
 	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead --example load --example fan --example kube --example size
 	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
 
-bench-dataplane: ## what a change costs by data plane, at 1,000 to 45,000 services (as root, some minutes)
+bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
 	@$(PREPARE) build run vm
 	@$(BUILD) release
 	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
@@ -85,15 +85,15 @@ layout: ## cli/layout.ld anew: the functions that an agent runs, which the linke
 	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane
 	@$(SOURCE_ROCKSDB) deploy/build/layout.py $(TARGET)
 
-jepsen: ## fault injection: the scenarios and mutants (as root; PROFILE=dev builds faster; FULL=1 takes hours)
+jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen
 	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
 
-jepsen-smoke: ## four fault scenarios from a fixed seed, with the tests' build (as root)
+jepsen-smoke: ## run four fault-injection scenarios with a fixed seed and the dev build (needs root)
 	@$(PREPARE) build run jepsen
 	@deploy/build/jepsen.sh dev smoke
 
-lint: ## rustfmt, script linters, clippy, licences and ansible-lint
+lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint
 	@$(PREPARE) build lint
 	@deploy/build/rocksdb.sh
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync lint-rust lint-other
@@ -113,5 +113,5 @@ rocksdb: ## build RocksDB from source, once per machine, and make this clone's c
 	@$(PREPARE) build
 	@FAIRLEAD_ROCKSDB=source deploy/build/rocksdb.sh
 
-clean: ## remove build output; the cache, with RocksDB, stays
+clean: ## remove build output, but keep the cache that holds RocksDB
 	cargo clean

@@ -1,4 +1,4 @@
-# /etc/fairlead/workloads.d/web.yaml on a host: what runs there at port 8080 is a pod of its node, ready while /healthz answers.
+# Install as /etc/fairlead/workloads.d/web.yaml. Registers the process on port 8080 as a Pod, ready while /healthz succeeds.
 apiVersion: fairlead.io/v1
 kind: Workload
 name: web
