@@ -22,7 +22,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         ($($kind:ty),*) => { $( generator.subschema_for::<$kind>(); )* };
     }
     add_schemas!(Endpoints, Event, Namespace, Node, Pod, Service, EndpointSlice, Lease, IPAddress, ServiceCIDR);
-    add_schemas!(SelfSubjectAccessReview, SelfSubjectRulesReview, SelfSubjectReview, DeleteOptions, ListMeta, Patch, Status);
+    add_schemas!(
+        SelfSubjectAccessReview,
+        SelfSubjectRulesReview,
+        SelfSubjectReview,
+        DeleteOptions,
+        ListMeta,
+        Patch,
+        Status
+    );
     let mut all: Vec<_> = generator.take_definitions(true).into_iter().collect();
     all.sort_by(|(left, _), (right, _)| left.cmp(right));
     let all: serde_json::Map<String, serde_json::Value> = all.into_iter().collect();

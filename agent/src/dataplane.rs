@@ -246,7 +246,8 @@ fn cut(mut rules: String) -> String {
         let end = rules[..RULES_BYTES].rfind('\n').unwrap_or(0);
         let left = rules[end..].lines().count();
         rules.truncate(end);
-        rules.push_str(&format!("\n# {left} more lines truncated; run iptables-save or nft list ruleset on the node\n"));
+        rules
+            .push_str(&format!("\n# {left} more lines truncated; run iptables-save or nft list ruleset on the node\n"));
     }
     rules
 }

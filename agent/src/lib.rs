@@ -88,7 +88,9 @@ pub enum AgentError {
     #[error("{0} needs root or the capability CAP_NET_ADMIN: run as root, or with --mode dry-run")]
     Unprivileged(&'static str),
     /// Cleanup was requested while an agent is running, which would restore the rules.
-    #[error("an agent is running on this host and would restore the rules; stop it first (systemctl stop fairlead-agent)")]
+    #[error(
+        "an agent is running on this host and would restore the rules; stop it first (systemctl stop fairlead-agent)"
+    )]
     Running,
     /// Another program manages iptables chains with the same prefix.
     #[error(

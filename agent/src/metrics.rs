@@ -10,12 +10,21 @@ use std::time::SystemTime;
 pub const METRICS: &[Metric] = &[
     gauge("fairlead_build_info", "Always 1. The version label holds the Fairlead version."),
     histogram("kubeproxy_sync_proxy_rules_duration_seconds", "Time taken to sync the kernel rules with the view."),
-    gauge("kubeproxy_sync_proxy_rules_last_timestamp_seconds", "Unix time of the last successful sync of the kernel rules."),
-    gauge("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds", "Unix time at which a sync of the kernel rules was last queued."),
+    gauge(
+        "kubeproxy_sync_proxy_rules_last_timestamp_seconds",
+        "Unix time of the last successful sync of the kernel rules.",
+    ),
+    gauge(
+        "kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds",
+        "Unix time at which a sync of the kernel rules was last queued.",
+    ),
     counter("kubeproxy_sync_proxy_rules_service_changes_total", "Service changes processed."),
     gauge("fairlead_agent_applied_revision", "Revision that is programmed in the kernel."),
     gauge("fairlead_agent_connected", "1 if the agent is connected to a server, otherwise 0."),
-    gauge("fairlead_certificate_expiry_timestamp_seconds", "Expiry time of a certificate as a Unix timestamp, by purpose."),
+    gauge(
+        "fairlead_certificate_expiry_timestamp_seconds",
+        "Expiry time of a certificate as a Unix timestamp, by purpose.",
+    ),
     counter("fairlead_agent_sync_failures_total", "Failed syncs of the kernel rules. They are retried."),
     counter("fairlead_agent_drift_total", "Repairs of rules that were changed outside the agent."),
     counter("fairlead_agent_stream_ends_total", "Streams to a server that ended or failed to open."),

@@ -275,7 +275,10 @@ mod tests {
         let said = check_owner(&model, &names(), false).unwrap_err().to_string();
         assert!(said.contains("--chain-prefix") && said.lines().count() == 1, "{said}");
         assert!(clean(&model, &names()).is_err(), "cleanup must not remove foreign chains");
-        assert!(check_owner(&model, &names(), true).is_ok(), "a missing marker must not stop a node that has a saved view");
+        assert!(
+            check_owner(&model, &names(), true).is_ok(),
+            "a missing marker must not stop a node that has a saved view"
+        );
         assert!(check_owner(&model, &Names::new("FLEAD").unwrap(), false).is_ok());
         model.tamper(|tables| tables.observed.canary = true);
         assert!(check_owner(&model, &names(), true).is_err());

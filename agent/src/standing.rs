@@ -71,8 +71,7 @@ impl Standing {
             (None, 0) => "no view yet".to_owned(),
             (None, applied) => format!("serves revision {applied}"),
         };
-        let stream =
-            inner.server.as_ref().map_or("no server connection".to_owned(), |at| format!("connected to {at}"));
+        let stream = inner.server.as_ref().map_or("no server connection".to_owned(), |at| format!("connected to {at}"));
         format!("{}: {serves}; {stream}", inner.mode)
     }
 
@@ -143,7 +142,10 @@ mod tests {
         let asked = tokio::spawn(async move { asking.turns().await });
         own.asked().await;
         own.works();
-        assert!(tokio::time::timeout(SOON, asked).await.unwrap().unwrap(), "a loop that becomes busy during a ping is alive");
+        assert!(
+            tokio::time::timeout(SOON, asked).await.unwrap().unwrap(),
+            "a loop that becomes busy during a ping is alive"
+        );
     }
 
     #[tokio::test]

@@ -40,7 +40,9 @@ pub enum StateError {
         source: io::Error,
     },
     /// Another agent holds the directory's lock.
-    #[error("state directory {0} is in use by another agent; stop that agent or choose another directory with --state-dir")]
+    #[error(
+        "state directory {0} is in use by another agent; stop that agent or choose another directory with --state-dir"
+    )]
     InUse(String),
 }
 

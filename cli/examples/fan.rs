@@ -135,8 +135,9 @@ impl Heard {
         let mut heard = Vec::with_capacity(count);
         while heard.len() < count {
             let next = tokio::time::timeout(PATIENCE, self.times.recv()).await;
-            let (of, at) =
-                next.with_context(|| format!("timed out: only {} of {count} listeners received the change", heard.len()))?.context("all listeners have exited")?;
+            let (of, at) = next
+                .with_context(|| format!("timed out: only {} of {count} listeners received the change", heard.len()))?
+                .context("all listeners have exited")?;
             if of == round {
                 heard.push(at.saturating_duration_since(begun).as_secs_f64() * 1e3);
             }
@@ -241,7 +242,11 @@ async fn wait_until(
 ) -> anyhow::Result<()> {
     let begun = Instant::now();
     while opened.load(Ordering::Relaxed) < count as u64 {
-        ensure!(begun.elapsed() < PATIENCE * 2, "timed out: only {} of {count} streams are open", opened.load(Ordering::Relaxed));
+        ensure!(
+            begun.elapsed() < PATIENCE * 2,
+            "timed out: only {} of {count} streams are open",
+            opened.load(Ordering::Relaxed)
+        );
         if let Some(ended) = tasks.try_join_next() {
             ended??;
         }

@@ -254,6 +254,11 @@ fn cpu(pid: u32) -> anyhow::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let after = stat.rsplit_once(')').context("no such process")?.1;
     let fields: Vec<&str> = after.split_whitespace().collect();
-    let ticks: f64 = fields.get(11..13).context("too few fields in /proc/PID/stat")?.iter().filter_map(|one| one.parse::<f64>().ok()).sum();
+    let ticks: f64 = fields
+        .get(11..13)
+        .context("too few fields in /proc/PID/stat")?
+        .iter()
+        .filter_map(|one| one.parse::<f64>().ok())
+        .sum();
     Ok(ticks / 100.0)
 }

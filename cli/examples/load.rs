@@ -270,7 +270,10 @@ async fn write_once(on: Store, channel: Channel, round: u64) -> anyhow::Result<(
 }
 
 async fn failover(on: Store, servers: &[String], pids: &[i32], planned: bool) -> anyhow::Result<()> {
-    ensure!(servers.len() == pids.len() && servers.len() > 2, "at least three servers are required, each with a process ID in --pids");
+    ensure!(
+        servers.len() == pids.len() && servers.len() > 2,
+        "at least three servers are required, each with a process ID in --pids"
+    );
     let mut channels = Vec::new();
     for server in servers {
         channels.push(Channel::from_shared(format!("http://{server}"))?.tcp_nodelay(true).connect().await?);
@@ -373,7 +376,8 @@ async fn endpoint(server: &str, size: (usize, usize), address: SocketAddr, node:
         answers.push(begun.elapsed());
         connections.push(connected.await??);
     }
-    let all = [("write response", answers), ("programmed (acknowledged)", rules), ("first answered connection", connections)];
+    let all =
+        [("write response", answers), ("programmed (acknowledged)", rules), ("first answered connection", connections)];
     for (what, mut times) in all {
         times.sort_unstable();
         let at = |index: usize| times.get(index).copied().unwrap_or_default().as_secs_f64() * 1e3;

@@ -225,8 +225,10 @@ pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
 async fn listen(address: Option<SocketAddr>) -> anyhow::Result<Option<Port>> {
     let Some(address) = address else { return Ok(None) };
     let listener = Port::open(address).await.with_context(|| {
-        format!("failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
-             --listen-metrics")
+        format!(
+            "failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
+             --listen-metrics"
+        )
     })?;
     Ok(Some(listener))
 }

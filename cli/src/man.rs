@@ -15,5 +15,6 @@ pub struct ManArgs {
 pub fn main(args: &ManArgs) -> anyhow::Result<()> {
     let shown = args.dir.display();
     std::fs::create_dir_all(&args.dir).with_context(|| format!("failed to create directory {shown}"))?;
-    clap_mangen::generate_to(crate::Cli::command(), &args.dir).with_context(|| format!("failed to write manual pages to {shown}"))
+    clap_mangen::generate_to(crate::Cli::command(), &args.dir)
+        .with_context(|| format!("failed to write manual pages to {shown}"))
 }

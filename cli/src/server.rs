@@ -209,8 +209,10 @@ fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_serv
                 Some(address) => address,
                 None if !listen_peer.ip().is_unspecified() => listen_peer.to_string(),
                 None if joins => {
-                    anyhow::bail!("--join needs an address at which the other members can reach this server; set \
-                         --advertise-peer HOST:PORT")
+                    anyhow::bail!(
+                        "--join needs an address at which the other members can reach this server; set \
+                         --advertise-peer HOST:PORT"
+                    )
                 }
                 None => format!("127.0.0.1:{}", listen_peer.port()),
             };
@@ -322,8 +324,9 @@ fn any(port: u16) -> SocketAddr {
 
 /// Returns the hostname in lower case, which is the default name of members and nodes.
 pub fn host_name() -> anyhow::Result<String> {
-    let name = nix::unistd::gethostname().context("failed to read the hostname; set --name (server) or --node-name (agent)")?;
-    name.into_string()
-        .map(|name| name.to_lowercase())
-        .map_err(|name| anyhow::anyhow!("the hostname {name:?} is not valid UTF-8; set --name (server) or --node-name (agent)"))
+    let name = nix::unistd::gethostname()
+        .context("failed to read the hostname; set --name (server) or --node-name (agent)")?;
+    name.into_string().map(|name| name.to_lowercase()).map_err(|name| {
+        anyhow::anyhow!("the hostname {name:?} is not valid UTF-8; set --name (server) or --node-name (agent)")
+    })
 }

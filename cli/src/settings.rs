@@ -16,8 +16,8 @@ use std::time::Duration;
 /// # Errors
 /// Fails if the file cannot be read or parsed. The error names any key that is unknown or has the wrong type.
 pub fn read<T: DeserializeOwned>(path: &Path) -> anyhow::Result<T> {
-    let text =
-        std::fs::read_to_string(path).with_context(|| format!("failed to read the configuration file {}", path.display()))?;
+    let text = std::fs::read_to_string(path)
+        .with_context(|| format!("failed to read the configuration file {}", path.display()))?;
     toml::from_str(&text).with_context(|| {
         let hint = if is_by_variable(path) { " (set by FAIRLEAD_CONFIG; override it with --config FILE)" } else { "" };
         format!("the configuration file {} is not valid{hint}", path.display())
@@ -57,8 +57,14 @@ pub fn initial_cluster(text: &str) -> anyhow::Result<Vec<(String, String)>> {
         let port =
             address.rsplit_once(':').and_then(|(host, port)| (!host.is_empty()).then_some(port)?.parse::<u16>().ok());
         anyhow::ensure!(!name.is_empty() && port.is_some(), "--initial-cluster: {part:?} is not name=host:port");
-        anyhow::ensure!(!members.iter().any(|(other, _)| other == name), "--initial-cluster lists the name {name:?} twice");
-        anyhow::ensure!(!members.iter().any(|(_, other)| other == address), "--initial-cluster lists the address {address} twice");
+        anyhow::ensure!(
+            !members.iter().any(|(other, _)| other == name),
+            "--initial-cluster lists the name {name:?} twice"
+        );
+        anyhow::ensure!(
+            !members.iter().any(|(_, other)| other == address),
+            "--initial-cluster lists the address {address} twice"
+        );
         members.push((name.to_owned(), address.to_owned()));
     }
     anyhow::ensure!(!members.is_empty(), "--initial-cluster is empty");
@@ -104,7 +110,10 @@ pub fn node_port_range(text: &str) -> anyhow::Result<(u16, u16)> {
         text.split_once('-').and_then(|(first, last)| Some((first.trim().parse().ok()?, last.trim().parse().ok()?)));
     let (first, last) =
         range.with_context(|| format!("--node-port-range: {text:?} is not FIRST-LAST, such as 30000-32767"))?;
-    anyhow::ensure!(first > 0 && first <= last, "--node-port-range: in {text:?}, the first port must be at least 1 and not above the last");
+    anyhow::ensure!(
+        first > 0 && first <= last,
+        "--node-port-range: in {text:?}, the first port must be at least 1 and not above the last"
+    );
     Ok((first, last))
 }
 

@@ -130,7 +130,8 @@ pub fn start(settings: &Settings) -> anyhow::Result<Telemetry> {
         .with_ansi(std::io::stderr().is_terminal());
     let text = if settings.format == LogFormat::Json { text.json().boxed() } else { text.boxed() };
     // Exclude the exported spans from log lines.
-    let no_trace = format!("{}=off", trace::TARGET).parse().context("failed to build the log filter for trace spans")?;
+    let no_trace =
+        format!("{}=off", trace::TARGET).parse().context("failed to build the log filter for trace spans")?;
     let logging = tracing_subscriber::registry().with(text.with_filter(filter.add_directive(no_trace)));
     let provider = tracer_provider(settings)?;
     // Avoid an `Option` layer: `None` has no filter, which would enable every span of every library.

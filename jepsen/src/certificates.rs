@@ -20,7 +20,11 @@ impl Cluster {
         let made = self.dir.join("made");
         let mut init = self.command_line();
         let output = init.args(["cert", "init"]).arg(&made).stdout(Stdio::null()).output()?;
-        ensure!(output.status.success(), "`fairlead cert init` failed: {}", String::from_utf8_lossy(&output.stderr).trim());
+        ensure!(
+            output.status.success(),
+            "`fairlead cert init` failed: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
         for host in self.server_hosts() {
             let to = self.data(host).join("pki/ca");
             fs::create_dir_all(&to)?;

@@ -161,7 +161,9 @@ impl Cluster {
     /// # Errors
     /// Fails if the scenario does not use such disks.
     pub fn disk(&self, host: Host) -> anyhow::Result<&Disk> {
-        self.disks.get(&host).with_context(|| format!("the disk of {} does not support power faults in this scenario", host.name()))
+        self.disks
+            .get(&host)
+            .with_context(|| format!("the disk of {} does not support power faults in this scenario", host.name()))
     }
 
     /// Mounts a small tmpfs, which can be filled without harming the machine.

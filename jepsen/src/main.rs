@@ -116,8 +116,9 @@ fn run_all(runs: Runs) -> anyhow::Result<ExitCode> {
         let left_out = ["all", "crash", if runs.earlier.is_none() { "upgrade" } else { "" }];
         ALL.iter().filter(|scenario| !left_out.contains(&scenario.name)).copied().collect()
     } else {
-        let named =
-            runs.scenarios.iter().map(|name| named(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`")));
+        let named = runs.scenarios.iter().map(|name| {
+            named(name).copied().with_context(|| format!("unknown scenario {name}; see `fairlead-jepsen list`"))
+        });
         named.collect::<anyhow::Result<_>>()?
     };
     let upgrade = chosen.iter().any(|scenario| scenario.name == "upgrade");

@@ -239,7 +239,8 @@ async fn in_peace(stage: &Stage, operator: JoinHandle<()>) -> Verdict {
     if tokio::time::timeout(OPERATOR, operator).await.is_ok() {
         return Verdict::Valid;
     }
-    let what = format!("the operator workload has not finished {OPERATOR:?} after the last fault: {}", lock(&stage.occupied));
+    let what =
+        format!("the operator workload has not finished {OPERATOR:?} after the last fault: {}", lock(&stage.occupied));
     Verdict::Broken(vec![Anomaly { kind: "operator-stuck", what, operations: Vec::new() }])
 }
 
@@ -311,7 +312,9 @@ pub(crate) async fn converge(stage: &Stage) -> Verdict {
             return Verdict::Valid;
         }
         if Instant::now() >= deadline {
-            let what = format!("servers have not converged {CONVERGE:?} after the last fault; (revision, digest) by server: {seen:?}");
+            let what = format!(
+                "servers have not converged {CONVERGE:?} after the last fault; (revision, digest) by server: {seen:?}"
+            );
             return Verdict::Broken(vec![Anomaly { kind: "no-convergence", what, operations: Vec::new() }]);
         }
         tokio::time::sleep(Duration::from_millis(200)).await;

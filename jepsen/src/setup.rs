@@ -37,7 +37,11 @@ pub(crate) async fn set_up(plan: &Plan, stage: &Arc<Stage>) -> anyhow::Result<Ip
     }
     let deadline = Instant::now() + START;
     while cluster.leader().await.is_none() {
-        ensure!(Instant::now() < deadline, "no leader was elected; end of the log of n1: {}", tail(&cluster.log(Host::Server(1))));
+        ensure!(
+            Instant::now() < deadline,
+            "no leader was elected; end of the log of n1: {}",
+            tail(&cluster.log(Host::Server(1)))
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let mut vip = None;
@@ -109,7 +113,11 @@ pub(crate) async fn wait_programmed(cluster: &Cluster, agents: u8) -> anyhow::Re
         if answer.programmed && answer.nodes == u32::from(agents) {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "timed out waiting for agents to program their data planes: {:?}", answer.laggards);
+        ensure!(
+            Instant::now() < deadline,
+            "timed out waiting for agents to program their data planes: {:?}",
+            answer.laggards
+        );
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
 }

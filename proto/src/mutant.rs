@@ -7,7 +7,10 @@ compile_error!("the `mutants` feature injects bugs and must not be enabled in a 
 
 /// A deliberately injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(not(feature = "mutants"), allow(dead_code, reason = "call sites name the variants even without the feature"))]
+#[cfg_attr(
+    not(feature = "mutants"),
+    allow(dead_code, reason = "call sites name the variants even without the feature")
+)]
 pub enum Mutant {
     /// Reads skip ReadIndex.
     StaleRead,

@@ -95,9 +95,12 @@ impl Audit {
         if let (true, Some((member, alarms))) = (failed != open.failed, self.alarms.get()) {
             open.failed = failed;
             let path = self.path.display();
-            let said =
-                |error| format!("{member} cannot write its audit log {path}: {error}; changes are still accepted but are not \
-                     audited");
+            let said = |error| {
+                format!(
+                    "{member} cannot write its audit log {path}: {error}; changes are still accepted but are not \
+                     audited"
+                )
+            };
             alarms.set("audit", written.err().map(said));
         }
     }

@@ -164,7 +164,8 @@ async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) ->
 
 async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
-    let returning = consensus.is_returning().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
+    let returning =
+        consensus.is_returning().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
     judged(
         "readyz",
         vec![storage(&consensus), ("data", returning), ("quorum", quorum)],

@@ -89,8 +89,9 @@ impl Nodes {
                 let answer = peer.member_status(MemberStatusRequest {}).await;
                 answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
             };
-            let answer =
-                tokio::time::timeout(MEMBER_TIMEOUT, ask).await.unwrap_or_else(|_| Err("no response within 1 s".into()));
+            let answer = tokio::time::timeout(MEMBER_TIMEOUT, ask)
+                .await
+                .unwrap_or_else(|_| Err("no response within 1 s".into()));
             answer.unwrap_or_else(|error| MemberStatus {
                 id: member.id,
                 name: member.name.clone(),
@@ -121,7 +122,9 @@ impl Nodes {
             Ok(Some(board)) => Shown { nodes: board.nodes, alarms: board.alarms, known: true },
             _ => Shown {
                 nodes: self.progress(&self.local),
-                alarms: vec!["the leader is unreachable; node status reflects only this server's local view".to_owned()],
+                alarms: vec![
+                    "the leader is unreachable; node status reflects only this server's local view".to_owned(),
+                ],
                 known: false,
             },
         }

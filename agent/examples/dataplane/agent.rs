@@ -152,7 +152,8 @@ impl Agent {
 
     /// Returns the resident memory in MiB.
     fn memory(&self) -> f64 {
-        let text = std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).expect("the agent should be running");
+        let text =
+            std::fs::read_to_string(format!("/proc/{}/status", self.0.id())).expect("the agent should be running");
         let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).expect("VmRSS in /proc/PID/status");
         line.trim().trim_end_matches(" kB").parse::<f64>().expect("kB") / 1_024.0
     }

@@ -20,7 +20,8 @@ const TURNS: usize = 60;
 pub fn connect() -> Duration {
     let vip = SocketAddr::from((vip(0), 80));
     let begun = Instant::now();
-    let stream = TcpStream::connect_timeout(&vip, Duration::from_secs(3)).expect("the ClusterIP should accept connections");
+    let stream =
+        TcpStream::connect_timeout(&vip, Duration::from_secs(3)).expect("the ClusterIP should accept connections");
     let took = begun.elapsed();
     drop(stream);
     took

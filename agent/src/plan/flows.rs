@@ -256,7 +256,11 @@ mod tests {
             assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[])), by(A), "endpoint removed");
             assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[A])), Vec::<String>::new(), "draining");
             assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[B], &[])), by(A), "drained");
-            assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])), Vec::<String>::new(), "draining endpoint is ready again");
+            assert_eq!(
+                forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])),
+                Vec::<String>::new(),
+                "draining endpoint is ready again"
+            );
             assert_eq!(forgotten(&plan(&[A], &[]), &plan(&[], &[])), by(A), "no endpoint left");
             assert_eq!(forgotten(&plan(&[A], &[]), &[]), unless_tcp(by(A)), "the service is deleted");
             let early = vec![
@@ -288,7 +292,10 @@ mod tests {
         let found = bindings([&local]);
         let serves: Vec<bool> = found.values().map(|behind| behind.serves).collect();
         assert_eq!(serves, [true, false], "the NodePort uses any endpoint, the ClusterIP only local ones");
-        assert!(found.values().all(|behind| behind.living.len() == 1), "existing flows are preserved on both frontends");
+        assert!(
+            found.values().all(|behind| behind.living.len() == 1),
+            "existing flows are preserved on both frontends"
+        );
     }
 
     #[test]

@@ -160,7 +160,11 @@ mod tests {
         let mut ramps = Ramps::default();
         ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 5_000);
         let both = service(&[("a", true), ("b", true)]);
-        assert_eq!(weights(&ramps, &both, 5_000), [None, None], "an endpoint that was already ready has its full weight");
+        assert_eq!(
+            weights(&ramps, &both, 5_000),
+            [None, None],
+            "an endpoint that was already ready has its full weight"
+        );
         ramps.note(&name(), Some(&both), 10_000);
         assert_eq!(weights(&ramps, &both, 10_000), [Some(10), Some(1)]);
         assert_eq!(ramps.next(10_000), Some(11_000));
@@ -173,7 +177,11 @@ mod tests {
         assert_eq!(weights(&ramps, &both, 19_000), [None, None]);
         assert_eq!(ramps.next(19_000), None);
         assert_eq!(ramps.due(15_000, 19_000), [name()].into(), "the final step is reported too");
-        assert_eq!((ramps.due(15_000, 19_000), ramps.rising.len()), ([].into(), 0), "a completed ramp is no longer tracked");
+        assert_eq!(
+            (ramps.due(15_000, 19_000), ramps.rising.len()),
+            ([].into(), 0),
+            "a completed ramp is no longer tracked"
+        );
         // An endpoint that becomes unready and then ready again restarts its ramp.
         ramps.note(&name(), Some(&service(&[("a", true), ("b", false)])), 20_000);
         ramps.note(&name(), Some(&both), 21_000);

@@ -131,8 +131,16 @@ mod tests {
         assert_eq!(releases.services[&name()].len(), 1, "an endpoint that is released twice is recorded once");
         let tcp = service("TCP", &[green]);
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], vec![blue.to_owned()]));
-        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), vec![blue.to_owned()]), "a released endpoint gets no new connections");
-        assert_eq!(plan(&releases, &service("TCP", &[blue])), (vec![blue.to_owned()], Vec::new()), "the endpoint rejoined the Service");
+        assert_eq!(
+            plan(&releases, &service("TCP", &[])),
+            (Vec::new(), vec![blue.to_owned()]),
+            "a released endpoint gets no new connections"
+        );
+        assert_eq!(
+            plan(&releases, &service("TCP", &[blue])),
+            (vec![blue.to_owned()], Vec::new()),
+            "the endpoint rejoined the Service"
+        );
         assert_eq!(releases.expire(LINGER_MS), [].into());
         assert_eq!(releases.next(), Some(1_000 + LINGER_MS), "the second release restarted the timer");
         assert_eq!(releases.expire(1_000 + LINGER_MS), [name()].into());
@@ -145,7 +153,11 @@ mod tests {
         let mut releases = Releases::default();
         releases.note(&[(name(), endpoint("TCP", "10.244.0.1"))], 0);
         releases.forget(&name());
-        assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), Vec::new()), "a recreated Service inherits no endpoints");
+        assert_eq!(
+            plan(&releases, &service("TCP", &[])),
+            (Vec::new(), Vec::new()),
+            "a recreated Service inherits no endpoints"
+        );
         assert_eq!(releases.expire(LINGER_MS), [].into());
         assert_eq!(releases.next(), None);
     }

@@ -86,10 +86,10 @@ fn plan(
         // Permission to write Pods must not grant permission to run commands on hosts.
         let declared = (container.name.clone(), exec.command.clone());
         let own = local.filter(|local| local.declares(&declared));
-        let user = own
-            .map(|local| local.user.clone())
-            .ok_or("exec probes are only allowed for workloads in the node's own files and units: use httpGet, \
-                 tcpSocket or grpc")?;
+        let user = own.map(|local| local.user.clone()).ok_or(
+            "exec probes are only allowed for workloads in the node's own files and units: use httpGet, \
+                 tcpSocket or grpc",
+        )?;
         return Ok(Check::Exec { user, command: exec.command.clone() });
     }
     // The pod's port mappings do not apply to another host.

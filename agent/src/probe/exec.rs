@@ -79,9 +79,7 @@ fn check<'a>(user: &str, command: &'a [String]) -> Result<&'a str, String> {
         .parse()
         .map_or_else(|_| User::from_name(user).ok().flatten().map(|user| user.uid), |id| Some(Uid::from_raw(id)));
     if user.is_empty() || id.is_some_and(Uid::is_root) {
-        return Err(
-            "exec probes don't run as root: set User= in the unit, or `user` in the workload".to_owned()
-        );
+        return Err("exec probes don't run as root: set User= in the unit, or `user` in the workload".to_owned());
     }
     match command.first() {
         Some(program) if program.starts_with('/') => Ok(program),

@@ -120,8 +120,8 @@ impl Probes {
             if is_news {
                 // Commands and addresses may have changed.
                 let pods = self.shared.look(|view| view.pods.clone());
-let names: Vec<_> = self.watched.keys().cloned().collect();
-names.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
+                let names: Vec<_> = self.watched.keys().cloned().collect();
+                names.iter().for_each(|name| self.change(name, pods.get(name), Duration::ZERO));
             }
             for (name, watched) in &self.watched {
                 watched.hold(self.locals.get(name));

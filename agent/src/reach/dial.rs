@@ -158,7 +158,8 @@ fn socket(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
         Err(error) if error.raw_os_error() != Some(nix::errno::Errno::EINPROGRESS as i32) => return Err(error),
         _ => {}
     }
-    let from = socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))?;
+    let from =
+        socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))?;
     Ok((socket, from))
 }
 

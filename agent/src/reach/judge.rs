@@ -22,7 +22,9 @@ enum Verdict {
 pub fn judge(attempt: &Attempt, seen: &Seen, took_us: u64) -> ReachResult {
     let verdict = match (&attempt.task, seen) {
         (Task::Skip(why), _) => Verdict::Skipped((*why).to_owned()),
-        (_, Seen::Nothing) => Verdict::Failed("not completed before the test's deadline: the node may be overloaded".to_owned()),
+        (_, Seen::Nothing) => {
+            Verdict::Failed("not completed before the test's deadline: the node may be overloaded".to_owned())
+        }
         (Task::Dial { protocol, .. }, Seen::Dialled(outcome, by)) => {
             dialled(*protocol, &attempt.expect, (outcome, *by))
         }
@@ -56,16 +58,24 @@ fn dialled(protocol: Protocol, expect: &Expect, (outcome, by): (&Outcome, By)) -
     use Verdict::{Failed, Ok as Fine};
     match (expect, outcome) {
         (_, Outcome::Failed(why)) => Failed(why.clone()),
-        (Expect::Refused, Outcome::Refused | Outcome::Stopped) => Fine("refused, as expected without endpoints".to_owned()),
-        (Expect::Lost, Outcome::Silent | Outcome::Stopped) => Fine("dropped, as the traffic policy requires".to_owned()),
+        (Expect::Refused, Outcome::Refused | Outcome::Stopped) => {
+            Fine("refused, as expected without endpoints".to_owned())
+        }
+        (Expect::Lost, Outcome::Silent | Outcome::Stopped) => {
+            Fine("dropped, as the traffic policy requires".to_owned())
+        }
         (Expect::Answered, Outcome::Answered) => Fine("answered".to_owned()),
         // A UDP server does not have to respond.
         (Expect::Answered, Outcome::Silent) if protocol == Protocol::Udp => {
             Verdict::Skipped("no response; this node cannot see which endpoint received the datagram".to_owned())
         }
         (Expect::Reaches(endpoints), _) => reached(protocol, endpoints, (outcome, by)),
-        (Expect::Refused, _) => Failed(format!("{}; expected a refusal, because the Service has no endpoints", happened(outcome, by))),
-        (Expect::Lost, _) => Failed(format!("{}; expected a drop, because of the traffic policy", happened(outcome, by))),
+        (Expect::Refused, _) => {
+            Failed(format!("{}; expected a refusal, because the Service has no endpoints", happened(outcome, by)))
+        }
+        (Expect::Lost, _) => {
+            Failed(format!("{}; expected a drop, because of the traffic policy", happened(outcome, by)))
+        }
         _ => Failed(happened(outcome, by)),
     }
 }
@@ -97,7 +107,9 @@ fn reached(protocol: Protocol, endpoints: &BTreeSet<SocketAddr>, (outcome, by): 
         (Outcome::Answered, By::Nobody) => {
             Failed(format!("answered, but no rule translated the address; expected {}", list(endpoints)))
         }
-        (Outcome::Refused, By::Endpoint(endpoint)) => Failed(format!("refused by {endpoint}: nothing is listening there")),
+        (Outcome::Refused, By::Endpoint(endpoint)) => {
+            Failed(format!("refused by {endpoint}: nothing is listening there"))
+        }
         // Linux deletes the conntrack entry of a TCP flow whose first reply is a reset, so the endpoint is unknown.
         (Outcome::Refused, _) => Failed(format!(
             "refused: nothing is listening at {}{}, or a rule rejects the connection (run fairlead trace)",
@@ -195,10 +207,24 @@ mod tests {
         for (protocol, expect, outcome, by, verdict, says) in [
             (tcp, reaches(), Outcome::Answered, By::Endpoint(pod), "ok", "answered by 10.244.1.2:8080"),
             (tcp, reaches(), Outcome::Answered, By::Unknown, "ok", "answered"),
-            (tcp, reaches(), Outcome::Answered, stranger, "failed", "forwarded to 192.0.2.1:1; expected 10.244.1.2:8080"),
+            (
+                tcp,
+                reaches(),
+                Outcome::Answered,
+                stranger,
+                "failed",
+                "forwarded to 192.0.2.1:1; expected 10.244.1.2:8080",
+            ),
             (tcp, reaches(), Outcome::Answered, By::Nobody, "failed", "no rule translated"),
             (udp, reaches(), Outcome::Refused, By::Endpoint(pod), "failed", "nothing is listening there"),
-            (tcp, reaches(), Outcome::Refused, By::Nobody, "failed", "nothing is listening at 10.244.1.2:8080, or a rule"),
+            (
+                tcp,
+                reaches(),
+                Outcome::Refused,
+                By::Nobody,
+                "failed",
+                "nothing is listening at 10.244.1.2:8080, or a rule",
+            ),
             (udp, reaches(), Outcome::Stopped, By::Nobody, "failed", "blocked by a rule"),
             (udp, Expect::Refused, Outcome::Stopped, By::Nobody, "ok", "refused"),
             (udp, Expect::Lost, Outcome::Stopped, By::Nobody, "ok", "dropped"),
@@ -209,14 +235,7 @@ mod tests {
             (udp, reaches(), Outcome::Silent, By::Nobody, "failed", "no response; expected to reach"),
             (udp, reaches(), Outcome::Silent, By::Unknown, "skipped", "cannot be read"),
             (tcp, Expect::Refused, Outcome::Refused, By::Nobody, "ok", "refused"),
-            (
-                tcp,
-                Expect::Refused,
-                Outcome::Answered,
-                stranger,
-                "failed",
-                "answered (192.0.2.1:1); expected a refusal",
-            ),
+            (tcp, Expect::Refused, Outcome::Answered, stranger, "failed", "answered (192.0.2.1:1); expected a refusal"),
             (tcp, Expect::Refused, Outcome::Silent, By::Nobody, "failed", "no response; expected a refusal"),
             (tcp, Expect::Lost, Outcome::Silent, By::Nobody, "ok", "dropped"),
             (tcp, Expect::Lost, Outcome::Refused, By::Nobody, "failed", "policy"),

@@ -238,7 +238,8 @@ fn cluster_ips(plan: &PortPlan) -> Vec<Attempt> {
 
 /// Skips the attempt if the Service has source ranges, which may or may not include this node.
 fn guarded(plan: &PortPlan, attempt: Attempt) -> Attempt {
-    let task = if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("restricted by loadBalancerSourceRanges") };
+    let task =
+        if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("restricted by loadBalancerSourceRanges") };
     Attempt { task, ..attempt }
 }
 

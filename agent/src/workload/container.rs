@@ -112,8 +112,10 @@ pub fn to_workload(container: &Container, origin: String) -> Result<Workload, St
     let form = Form { family, ..short.form()? };
     // Containers inherit labels from their image, and starting an image must not let it run commands on the host.
     if !local::commands(&form.pod).is_empty() {
-        return Err(format!("label {PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
-             instead"));
+        return Err(format!(
+            "label {PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
+             instead"
+        ));
     }
     Ok(Workload { origin, form, state: state(container), run: run(container) })
 }

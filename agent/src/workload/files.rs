@@ -111,7 +111,9 @@ impl Files {
         };
         let mut found = Found::default();
         for name in names.split_off(MOST_FILES.min(names.len())) {
-            found.problems.push((name.clone(), format!("ignored: the directory has more than {MOST_FILES} manifest files")));
+            found
+                .problems
+                .push((name.clone(), format!("ignored: the directory has more than {MOST_FILES} manifest files")));
             found.unknown.insert(name);
         }
         let mut again = self.forget_the_missing(&names);
@@ -165,7 +167,8 @@ impl Files {
 impl Entry {
     fn tell(&self, (name, run): (&str, &str), found: &mut Found) {
         if let Some(problem) = &self.problem {
-            let kept = if self.forms.is_some() { "the last valid version stays in use" } else { "its pods stay as they are" };
+            let kept =
+                if self.forms.is_some() { "the last valid version stays in use" } else { "its pods stay as they are" };
             found.problems.push((name.to_owned(), format!("{problem} ({kept})")));
         }
         let Some(forms) = &self.forms else {
@@ -251,7 +254,10 @@ struct Watch {
 }
 
 impl Watch {
-    #[allow(deprecated, reason = "the replacement is an unsafe fn; the wrapper owns its descriptor and never replaces it")]
+    #[allow(
+        deprecated,
+        reason = "the replacement is an unsafe fn; the wrapper owns its descriptor and never replaces it"
+    )]
     fn new() -> io::Result<Self> {
         let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
         Ok(Self { inotify: AsyncFd::new(Handle(inotify))? })
@@ -456,7 +462,11 @@ mod tests {
         let begun = Instant::now();
         fs::write(dir.path().join("d/web.yaml"), WEB).unwrap();
         next(1).await;
-        assert!(begun.elapsed() < Duration::from_secs(5), "took {:?}; expected inotify to trigger a scan before the {EVERY:?} interval", begun.elapsed());
+        assert!(
+            begun.elapsed() < Duration::from_secs(5),
+            "took {:?}; expected inotify to trigger a scan before the {EVERY:?} interval",
+            begun.elapsed()
+        );
         fs::remove_file(dir.path().join("d/web.yaml")).unwrap();
         next(0).await;
         drop(read);

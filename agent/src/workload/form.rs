@@ -407,7 +407,9 @@ fn probe(word: &str, first: Option<u16>) -> Result<Value, String> {
     const FORMS: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
     let (how, rest) = word.split_once(':').unwrap_or((word, ""));
     let port = |text: &str| match text.parse::<u16>() {
-        _ if text.is_empty() => first.map(Value::from).ok_or_else(|| format!("Probe={word}: no port is given; add one to the probe or set Port")),
+        _ if text.is_empty() => first
+            .map(Value::from)
+            .ok_or_else(|| format!("Probe={word}: no port is given; add one to the probe or set Port")),
         Ok(number) => Ok(number.into()),
         Err(_) => Ok(text.into()),
     };

@@ -113,7 +113,8 @@ fn is_running(wanted: &Wanted) -> bool {
 }
 
 fn occupied(name: &NamespacedName, wanted: &Wanted) -> Problem {
-    let what = format!("pod {name} already exists and is not a workload of this node: delete it, or rename the workload");
+    let what =
+        format!("pod {name} already exists and is not a workload of this node: delete it, or rename the workload");
     Problem { source: wanted.source, origin: wanted.origin.clone(), what }
 }
 

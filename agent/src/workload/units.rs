@@ -197,7 +197,8 @@ impl Units {
 
     fn found(&self) -> Found {
         let mut found = Found::default();
-        let missing = |name: &String| (name.clone(), "a workload file refers to this unit, but it does not exist".to_owned());
+        let missing =
+            |name: &String| (name.clone(), "a workload file refers to this unit, but it does not exist".to_owned());
         found.problems.extend(self.missing.iter().map(missing));
         let mut alive = BTreeSet::new();
         for (name, unit) in &self.units {

@@ -99,9 +99,7 @@ impl Writes {
         let problem = match status.code() {
             // On the first failure, the view may just be behind.
             Code::AlreadyExists | Code::NotFound if before.is_zero() => None,
-            Code::AlreadyExists => {
-                Some(format!("pod {name} already exists on another node: rename the workload"))
-            }
+            Code::AlreadyExists => Some(format!("pod {name} already exists on another node: rename the workload")),
             Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
                 Some(format!("pod {name}: {}", status.message()))
             }

@@ -159,7 +159,11 @@ async fn follows_container_events_and_reports_engine_failures() {
     ]);
     tell("start", "");
     let web = readings.state("c1", State::Running(None)).await;
-    assert!(begun.elapsed() < Duration::from_secs(10), "took {:?}; the event should trigger a reading before the periodic one", begun.elapsed());
+    assert!(
+        begun.elapsed() < Duration::from_secs(10),
+        "took {:?}; the event should trigger a reading before the periodic one",
+        begun.elapsed()
+    );
     assert_eq!(web.form.pod.metadata.clone().unwrap().labels["app"], "shop");
     let port = web.form.pod.spec.clone().unwrap().containers[0].ports[0].clone();
     assert_eq!((port.container_port, port.host_port), (80, 8080));

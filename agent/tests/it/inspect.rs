@@ -64,7 +64,10 @@ impl Rig {
 
     async fn until(&mut self, revision: u64) {
         let served = self.progress.wait_for(|progress| progress.applied >= revision);
-        tokio::time::timeout(Duration::from_secs(10), served).await.expect("timed out waiting for the revision").unwrap();
+        tokio::time::timeout(Duration::from_secs(10), served)
+            .await
+            .expect("timed out waiting for the revision")
+            .unwrap();
     }
 
     async fn ask(&self, query: DataplaneQuery) -> DataplaneAnswer {
@@ -190,7 +193,9 @@ async fn concurrent_updates_are_not_reported_as_drift() {
 async fn reports_repaired_drift_by_name() {
     let rig = Rig::start(Duration::from_millis(50)).await;
     rig.harm();
-    tokio::time::timeout(Duration::from_secs(10), rig.dataplane.drifts.changed()).await.expect("timed out waiting for a drift report");
+    tokio::time::timeout(Duration::from_secs(10), rig.dataplane.drifts.changed())
+        .await
+        .expect("timed out waiting for a drift report");
     let report = rig.dataplane.drifts.take().unwrap();
     assert_eq!(report.count, 1);
     assert!(report.names[0].contains("KUBE-SVC-"), "{:?}", report.names);

@@ -264,7 +264,11 @@ fn deleted<P: Plane>(net: &Net, start: &Start<'_, P>) {
     );
     // Remove all endpoints.
     plane.step(&[web(&[], NODE_PORT + 1)]);
-    soon("flows are deleted when no endpoint is left", || remembered(net, "udp", 53) + remembered(net, "udp", NODE_PORT + 1), |count| *count == 0);
+    soon(
+        "flows are deleted when no endpoint is left",
+        || remembered(net, "udp", 53) + remembered(net, "udp", NODE_PORT + 1),
+        |count| *count == 0,
+    );
     // Delete the Service. As in Kubernetes, its TCP connections last as long as the pod does.
     plane.step(&[at(&[Pod::Ready(1)])]);
     stream = {
@@ -308,7 +312,11 @@ fn restart<P: Plane>(net: &Net, start: &Start<'_, P>) {
     assert_eq!((to_served(DNS).unwrap().as_str(), to_drained(DNS).unwrap().as_str()), ("pod1", "pod2"));
     // The draining pod is removed while no agent runs. Its flows must be deleted although no rule mentions it.
     let plane = start(&[at(&[Pod::Ready(1)])]);
-    soon("the flow leaves the pod that was removed during the restart", || to_drained(DNS).unwrap_or_default(), |answer| answer == "pod1");
+    soon(
+        "the flow leaves the pod that was removed during the restart",
+        || to_drained(DNS).unwrap_or_default(),
+        |answer| answer == "pod1",
+    );
     assert_eq!(told(&mut drained).0, ErrorKind::ConnectionReset);
     echo(&mut served).unwrap();
     drop(plane);

@@ -89,7 +89,11 @@ fn packets_go_where_the_services_say(net: &Net, flavor: Flavor) {
         "external clients must be masqueraded"
     );
     assert_eq!(net.ask("node", "10.96.0.10:80", 20).len(), 2, "from the node itself");
-    assert_eq!(who(&net.ask("out", "192.0.2.1:30080", 20)), ["pod1 10.244.1.1", "pod2 10.244.2.1"], "through the NodePort");
+    assert_eq!(
+        who(&net.ask("out", "192.0.2.1:30080", 20)),
+        ["pod1 10.244.1.1", "pod2 10.244.2.1"],
+        "through the NodePort"
+    );
     assert_eq!(who(&net.ask("pod1", "[fd00:96::10]:80", 5)), ["pod2 fd00:244:1::2"], "IPv6");
 
     for from in ["pod1", "node", "out"] {
@@ -327,7 +331,11 @@ fn nft_only_table_is_not_treated_as_empty() {
     let said = plane.kernel.observe().unwrap_err().to_string();
     assert!(said.contains("table nat") && said.contains("--mode nftables"), "{said}");
     plane.change(&[web(&PODS[1..])]);
-    assert_eq!(who(&net.ask("out", "10.96.0.10:80", 20)), ["pod2 10.244.2.1"], "an incremental update must not need to read the table");
+    assert_eq!(
+        who(&net.ask("out", "10.96.0.10:80", 20)),
+        ["pod2 10.244.2.1"],
+        "an incremental update must not need to read the table"
+    );
     nft("flush chain ip nat PREROUTING");
     plane.whole();
     // An unreadable table without the agent's chains counts as empty.

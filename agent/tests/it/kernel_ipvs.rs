@@ -81,8 +81,11 @@ fn satisfies_contract_and_repairs_drift() {
         let alone = plane.kernel.observe().unwrap();
         let facts = NodeFacts { node_ips: Vec::new(), ..cases::node() };
         let _neighbour = Plane::start(Ipvs::new(Some(net.path("pod2"))), facts, &services);
-        assert!(alone == plane.kernel.observe().unwrap(), "another namespace must not affect the observed state (netlink, unlike /proc/net/ip_vs, lists every \
-             entry)");
+        assert!(
+            alone == plane.kernel.observe().unwrap(),
+            "another namespace must not affect the observed state (netlink, unlike /proc/net/ip_vs, lists every \
+             entry)"
+        );
         step("restart");
         let before = (plane.kernel.observe().unwrap(), dump(&net));
         drop(plane);
@@ -209,7 +212,11 @@ fn leaves_foreign_state_untouched() {
         let said = plane.execute(&IpvsPlane::diff(&plane.observe().unwrap(), &desired, Style::Edit)).unwrap_err();
         assert!(said.to_string().contains("tcp 10.96.0.10:80 was made by somebody else"), "{said}");
         plane.clean().unwrap();
-        assert_eq!(node(&net, "ipvsadm -Sn").matches("-A -t").count(), 2, "only the two foreign TCP virtual servers must remain");
+        assert_eq!(
+            node(&net, "ipvsadm -Sn").matches("-A -t").count(),
+            2,
+            "only the two foreign TCP virtual servers must remain"
+        );
         node(&net, "ipvsadm -D -t 10.96.0.10:80");
         step("unavailable scheduler");
         let at = Virtual::Address(Protocol::Tcp, "10.96.0.30:80".parse().unwrap());
@@ -302,7 +309,10 @@ fn a_draining_endpoint_keeps_what_it_has(net: &Net) {
     plane.step(&[draining(&[1, 2])]);
     assert!(node(net, "ipvsadm -Sn").contains("-a -t 10.96.0.10:81 -r 10.244.1.2:8081 -m -w 0\n"));
     let answers = net.ask("out", "10.96.0.10:80", 20);
-    assert!(answers.keys().all(|text| text.starts_with("pod2")), "a draining endpoint must get no new connections: {answers:?}");
+    assert!(
+        answers.keys().all(|text| text.starts_with("pod2")),
+        "a draining endpoint must get no new connections: {answers:?}"
+    );
     assert_eq!(&echo().unwrap(), b"still", "existing connections must survive draining");
     // Once the endpoint is removed, the connection must be reset rather than left hanging.
     plane.step(&[web(&[2])]);
@@ -347,7 +357,10 @@ fn udp_follows(net: &Net) {
 
 /// Checks load balancing of real associations, using the guest kernel's SCTP stack.
 fn sctp_associates(net: &Net) {
-    let socket = || Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::from(132))).expect("the sctp kernel module must be available");
+    let socket = || {
+        Socket::new(Domain::IPV4, Type::STREAM, Some(socket2::Protocol::from(132)))
+            .expect("the sctp kernel module must be available")
+    };
     let address = |text: &str| text.parse::<SocketAddr>().unwrap().into();
     for (pod, ip) in [("pod1", "10.244.1.2:9899"), ("pod2", "10.244.2.2:9899")] {
         let listener = net.inside(pod, socket);
@@ -466,11 +479,18 @@ async fn a_switch_loses_no_connection() {
             let begun = Instant::now();
             while node(&net, "ipvsadm -Sn").matches("-A ").count() != left {
                 let waited = begun.elapsed();
-                assert!(waited < Duration::from_secs(60), "unexpected virtual servers in round {round}:\n{}", node(&net, "ipvsadm -Ln"));
+                assert!(
+                    waited < Duration::from_secs(60),
+                    "unexpected virtual servers in round {round}:\n{}",
+                    node(&net, "ipvsadm -Ln")
+                );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             let takes_new = || node(&net, "ipvsadm -Sn").contains("-w 1\n");
-            within("the remaining virtual server stops accepting new connections", Duration::from_secs(10), || !takes_new()).await;
+            within("the remaining virtual server stops accepting new connections", Duration::from_secs(10), || {
+                !takes_new()
+            })
+            .await;
             if round == 0 {
                 kept.push(net.inside("out", || TcpStream::connect("10.96.0.10:81").unwrap()));
             }
@@ -481,7 +501,8 @@ async fn a_switch_loses_no_connection() {
             let mut said = [0; 5];
             one.set_read_timeout(Some(PATIENCE)).unwrap();
             one.write_all(b"still").unwrap();
-            one.read_exact(&mut said).unwrap_or_else(|error| panic!("a connection broke after switching to {mode}: {error}"));
+            one.read_exact(&mut said)
+                .unwrap_or_else(|error| panic!("a connection broke after switching to {mode}: {error}"));
             assert_eq!(&said, b"still");
         }
         agent.stop().await;

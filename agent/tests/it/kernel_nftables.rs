@@ -77,7 +77,10 @@ fn support_check_passes_with_existing_table() {
     let plane = start(&net, &[(udp, vec![endpoint("10.244.1.2", "node1", &["53/UDP"])])]);
     let listed = || sh(&format!("ip netns exec {} nft list ruleset", net.name("node")));
     let before = listed();
-    assert!(before.contains("pick-udp-"), "the table's first class must differ from the one that the check uses: {before}");
+    assert!(
+        before.contains("pick-udp-"),
+        "the table's first class must differ from the one that the check uses: {before}"
+    );
     Nftables::new(Some(net.path("node"))).check().unwrap();
     assert_eq!(listed(), before, "the check must not change the ruleset");
     drop(plane);

@@ -240,6 +240,10 @@ async fn removed_endpoint_keeps_connections_only_if_alive_nftables() {
         assert!(Instant::now() < deadline, "the connection to the dead pod must be reset");
     }
     assert!(goes_on(connections.get_mut(&1).unwrap()), "the connection to the running pod must stay open");
-    assert_eq!(net.ask("out", "10.96.0.81:81", 1).into_keys().collect::<Vec<_>>(), ["refused"], "removed endpoints must get no new connections");
+    assert_eq!(
+        net.ask("out", "10.96.0.81:81", 1).into_keys().collect::<Vec<_>>(),
+        ["refused"],
+        "removed endpoints must get no new connections"
+    );
     agent.stop().await;
 }

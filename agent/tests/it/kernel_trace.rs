@@ -193,7 +193,11 @@ async fn says_what_packets_do_and_what_is_broken(tag: &str, mode: Mode, harm: &s
     loop {
         sh(&format!("ip netns exec {node} {harm}"));
         let [intent, kernel] = rig.trace("10.96.0.11").await;
-        assert_eq!(intent, ["reaches 10.244.2.2:8080 masqueraded 100"], "drift must not affect the trace of the desired rules");
+        assert_eq!(
+            intent,
+            ["reaches 10.244.2.2:8080 masqueraded 100"],
+            "drift must not affect the trace of the desired rules"
+        );
         sh(&format!("ip netns exec {node} {harm}"));
         let differences = rig.differences().await;
         if kernel != intent && differences > 0 {

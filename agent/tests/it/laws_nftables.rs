@@ -44,7 +44,11 @@ impl Model {
         match op {
             Op::Put { family, set, key, replaces, .. } => {
                 let table = self.0.tables.get(family).expect("the table must exist before its elements");
-                assert!(table.structure.sets.contains_key(&set.name()), "set {} must be declared before its elements", set.name());
+                assert!(
+                    table.structure.sets.contains_key(&set.name()),
+                    "set {} must be declared before its elements",
+                    set.name()
+                );
                 assert_eq!(has(family, *set, key), *replaces, "{op}");
             }
             Op::Remove { family, set, key } => assert!(has(family, *set, key), "removing a missing element: {op}"),

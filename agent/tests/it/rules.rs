@@ -116,13 +116,13 @@ fn cluster_ip_balances_evenly_over_its_endpoints() {
     assert_eq!(reached(&tables, STRANGER, "10.96.0.10:80"), masqueraded, "from outside the cluster");
     assert_eq!(reached(&tables, NODE, "10.96.0.10:80"), masqueraded, "from the node, which is outside the pod network");
     let hairpin = shares(&[("10.244.1.2:80 masqueraded", 33), ("10.244.2.2:80", 33), ("10.244.3.2:80", 33)]);
-    assert_eq!(
-        reached(&tables, POD, "10.96.0.10:80"),
-        hairpin,
-        "hairpin traffic must be masqueraded"
-    );
+    assert_eq!(reached(&tables, POD, "10.96.0.10:80"), hairpin, "hairpin traffic must be masqueraded");
     assert_eq!(reached(&tables, POD, "10.96.0.10:81"), only("rejected"), "other ports must be rejected");
-    assert_eq!(shown(&send(&tables, POD, "10.96.0.10:80", Protocol::Udp)), only("rejected"), "other protocols must be rejected");
+    assert_eq!(
+        shown(&send(&tables, POD, "10.96.0.10:80", Protocol::Udp)),
+        only("rejected"),
+        "other protocols must be rejected"
+    );
 }
 
 #[test]
@@ -245,7 +245,11 @@ fn source_ranges_restrict_load_balancer_access() {
     let tables = programmed(&[(item, vec![endpoint("10.244.2.2", "node2", &["http:8080/TCP"])])], &facts("node1"));
     assert_eq!(reached(&tables, STRANGER, "198.51.100.1:80"), only("10.244.2.2:8080 masqueraded"));
     assert_eq!(reached(&tables, "192.0.2.200", "198.51.100.1:80"), only("dropped"));
-    assert_eq!(reached(&tables, "192.0.2.200", "10.0.0.11:30090"), only("dropped"), "source ranges also apply to the NodePort");
+    assert_eq!(
+        reached(&tables, "192.0.2.200", "10.0.0.11:30090"),
+        only("dropped"),
+        "source ranges also apply to the NodePort"
+    );
 }
 
 #[test]

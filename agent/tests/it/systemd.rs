@@ -87,7 +87,11 @@ async fn follows_unit_states_and_reports_lost_bus() {
     systemd.change("web.service", |fact| fact.active = "inactive".into()).await;
     readings.state("web.service", State::Stopped).await;
     systemd.change("web.service", |fact| (fact.active, fact.invocation) = ("active".into(), 2)).await;
-    assert_eq!(readings.state("web.service", State::Running(None)).await, "02".repeat(16), "a restart must change the run ID");
+    assert_eq!(
+        readings.state("web.service", State::Running(None)).await,
+        "02".repeat(16),
+        "a restart must change the run ID"
+    );
     assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
 
     // A manifest references units, a new unit appears, and a unit file changes.

@@ -166,10 +166,7 @@ impl Servers {
             Ok(Ok(response)) => return Attempt::Answer(response.into_inner()),
             Ok(Err(status)) => status,
             Err(_) => {
-                return Attempt::InDoubt(format!(
-                    "No response from the server {address} within {:.1?}",
-                    patience
-                ));
+                return Attempt::InDoubt(format!("No response from the server {address} within {:.1?}", patience));
             }
         };
         let problem = failure::problem(&status);

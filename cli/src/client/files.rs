@@ -78,7 +78,10 @@ impl Files {
     fn folder(&self, path: &Path, depth: usize, documents: &mut Vec<Document>) -> Result<usize, Failure> {
         let unreadable = |error: std::io::Error| Failure::local(format!("error reading {}: {error}", path.display()));
         if depth > DEEPEST {
-            return Err(Failure::local(format!("error reading {}: directories are nested more than {DEEPEST} levels deep", path.display())));
+            return Err(Failure::local(format!(
+                "error reading {}: directories are nested more than {DEEPEST} levels deep",
+                path.display()
+            )));
         }
         let entries = std::fs::read_dir(path).map_err(unreadable)?;
         let mut paths: Vec<PathBuf> =

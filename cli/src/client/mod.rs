@@ -222,7 +222,9 @@ impl Global {
                     );
                 }
                 let config = tls::client_config(credentials);
-                Transport::tls(config.map_err(|error| Failure::local(format!("invalid TLS credentials in the client configuration: {error}")))?)
+                Transport::tls(config.map_err(|error| {
+                    Failure::local(format!("invalid TLS credentials in the client configuration: {error}"))
+                })?)
             }
         };
         let limit = self.request_timeout.unwrap_or(REQUEST_TIMEOUT);

@@ -163,7 +163,10 @@ impl<'a> Look<'a> {
                 let text = "the Service has no selector, and no endpoints have been created for it";
                 Finding::wrong(text, self.describe("service", &self.facts.name))
             } else {
-                Finding::fine(format!("the Service has no selector; manually managed endpoints: {}", self.endpoints.len()))
+                Finding::fine(format!(
+                    "the Service has no selector; manually managed endpoints: {}",
+                    self.endpoints.len()
+                ))
             });
             return;
         }
@@ -277,11 +280,8 @@ impl<'a> Look<'a> {
                 continue;
             };
             let names: BTreeSet<String> = lacking.iter().flat_map(|pod| port_names(pod)).collect();
-            let have = if names.is_empty() {
-                "none".to_owned()
-            } else {
-                names.into_iter().collect::<Vec<_>>().join(", ")
-            };
+            let have =
+                if names.is_empty() { "none".to_owned() } else { names.into_iter().collect::<Vec<_>>().join(", ") };
             let protocol = protocol(&port.protocol);
             let text = format!(
                 "Service port {} targets the named port {wanted:?} ({protocol}), which is missing from {} of \
@@ -398,13 +398,18 @@ impl<'a> Look<'a> {
                     node.name, node.acknowledged, self.revision
                 ));
             } else if drift > 0 {
-                trouble
-                    .push(format!("node {}: another program changed the kernel rules ({drift} difference(s))", node.name));
+                trouble.push(format!(
+                    "node {}: another program changed the kernel rules ({drift} difference(s))",
+                    node.name
+                ));
             }
         }
         let count = self.facts.nodes.len();
         findings.push(if trouble.is_empty() {
-            Finding::fine(format!("all nodes ({count}) have programmed revision {}, and none reports drift", self.revision))
+            Finding::fine(format!(
+                "all nodes ({count}) have programmed revision {}, and none reports drift",
+                self.revision
+            ))
         } else {
             Finding::wrong(format!("{} of {count} nodes may not be serving the Service correctly", trouble.len()), NEXT)
                 .with(trouble)

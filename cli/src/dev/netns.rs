@@ -115,7 +115,12 @@ async fn configure(service_cidrs: Cidrs) -> anyhow::Result<()> {
         .await?
         .context("no loopback in the namespace")?;
     let index = lo.header.index;
-    handle.link().set(LinkUnspec::new_with_index(index).up().build()).execute().await.context("failed to bring up the loopback interface")?;
+    handle
+        .link()
+        .set(LinkUnspec::new_with_index(index).up().build())
+        .execute()
+        .await
+        .context("failed to bring up the loopback interface")?;
     let mut addresses: Vec<(IpAddr, u8)> = vec![(NODE_IP.into(), 32), (POD_IP.into(), 32)];
     if service_cidrs.iter().any(|cidr| cidr.addr().is_ipv6()) {
         addresses.extend([(NODE_IPV6.into(), 128), (POD_IPV6.into(), 128)]);
@@ -142,7 +147,12 @@ async fn configure(service_cidrs: Cidrs) -> anyhow::Result<()> {
                 .pref_source(NODE_IPV6)
                 .build(),
         };
-        handle.route().add(route).execute().await.with_context(|| format!("failed to add a route for the Service range {cidr}"))?;
+        handle
+            .route()
+            .add(route)
+            .execute()
+            .await
+            .with_context(|| format!("failed to add a route for the Service range {cidr}"))?;
     }
     Ok(())
 }

@@ -83,7 +83,11 @@ impl Found {
     pub fn keep(&self, client: &str) {
         assert!(CLIENTS.iter().any(|(file, _)| *file == client), "{client}");
         if !writes() {
-            assert_eq!(self, &kept(client), "results differ from the recorded run; set FAIRLEAD_WRITE_DOCS=1 to record this one");
+            assert_eq!(
+                self,
+                &kept(client),
+                "results differ from the recorded run; set FAIRLEAD_WRITE_DOCS=1 to record this one"
+            );
             return;
         }
         let mut text = String::new();

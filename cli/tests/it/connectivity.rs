@@ -248,7 +248,10 @@ fn nftables_passes_and_reports_injected_faults() {
         (said["nodes"].as_array()?.len() == 2 && said["nodes"].as_array()?.iter().all(fine))
             .then(|| world.results(&["web"]))
     });
-    assert!(!results.iter().any(|(_, text)| text.contains(&format!("127.0.0.1:{dns}"))), "the dead server must not be queried");
+    assert!(
+        !results.iter().any(|(_, text)| text.contains(&format!("127.0.0.1:{dns}"))),
+        "the dead server must not be queried"
+    );
 
     for (args, says) in [
         (vec!["absent"], "services \"absent\" not found"),

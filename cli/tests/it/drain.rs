@@ -222,7 +222,10 @@ fn a_rolling_replacement_under_load_fails_no_request() {
     let (answered, slow) = (seen.answered.load(Ordering::Relaxed), seen.slow.load(Ordering::Relaxed));
     let failed = seen.failed.lock().unwrap();
     let rate = answered as f64 / lasted.as_secs_f64();
-    eprintln!("{answered} requests in {lasted:.1?} ({rate:.0}/s), {slow} with a SYN retransmission, {} failed", failed.len());
+    eprintln!(
+        "{answered} requests in {lasted:.1?} ({rate:.0}/s), {slow} with a SYN retransmission, {} failed",
+        failed.len()
+    );
     assert!(failed.is_empty(), "{} of {answered}: {:?}", failed.len(), &failed[..failed.len().min(5)]);
     assert!(answered >= 5_000, "{answered}");
     for (index, stream) in long.iter_mut().enumerate() {
@@ -247,7 +250,11 @@ fn a_rolling_replacement_under_load_fails_no_request() {
         std::thread::sleep(Duration::from_millis(20));
     };
     assert_eq!(ended, ErrorKind::ConnectionReset);
-    assert!(begun.elapsed() > Duration::from_secs(2), "the connection was reset before the grace period ended: {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() > Duration::from_secs(2),
+        "the connection was reset before the grace period ended: {:?}",
+        begun.elapsed()
+    );
 }
 
 #[test]

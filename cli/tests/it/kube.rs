@@ -158,7 +158,11 @@ fn lists_and_watches_follow_kubernetes_revision_semantics() {
     let binary = Asked { accept: "application/vnd.kubernetes.protobuf, */*", ..Asked::default() };
     assert_eq!(api.json(SERVICES, &binary).1["kind"], "ServiceList");
     let one = "application/json;as=PartialObjectMetadata;v=v1;g=meta.k8s.io";
-    assert_eq!(api.json(SERVICES, &Asked { accept: one, ..Asked::default() }).0, 406, "a list cannot be served as a single object's metadata");
+    assert_eq!(
+        api.json(SERVICES, &Asked { accept: one, ..Asked::default() }).0,
+        406,
+        "a list cannot be served as a single object's metadata"
+    );
     assert_eq!(api.json(SERVICES, &Asked { accept: "text/html", ..Asked::default() }).0, 406);
 }
 
@@ -262,7 +266,11 @@ fn concurrent_patches_apply_to_current_object() {
     let (code, conflict) = apply("two", 9090, false);
     assert_eq!((code, &conflict["details"]["causes"][0]["reason"]), (409, &json!("FieldManagerConflict")));
     assert_eq!(apply("two", 9090, true).1["spec"]["ports"][0]["targetPort"], 9090);
-    assert_eq!(api.write(("PATCH", &path), ("application/apply-patch+yaml", b"{}".to_vec())).0, 422, "server-side apply requires a field manager");
+    assert_eq!(
+        api.write(("PATCH", &path), ("application/apply-patch+yaml", b"{}".to_vec())).0,
+        422,
+        "server-side apply requires a field manager"
+    );
 }
 
 #[test]
@@ -549,7 +557,11 @@ fn writes_to_derived_objects_have_no_effect() {
         invalid["message"].as_str().unwrap().starts_with("EndpointSlice.discovery.k8s.io \"db-fl-bcdfg\" is invalid"),
         "{invalid}"
     );
-    assert_eq!(send("PUT", &format!("{SLICES}/nope"), &slice("nope", "db", &[])).0, 404, "a PUT must not create a slice");
+    assert_eq!(
+        send("PUT", &format!("{SLICES}/nope"), &slice("nope", "db", &[])).0,
+        404,
+        "a PUT must not create a slice"
+    );
 }
 
 #[test]

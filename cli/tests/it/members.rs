@@ -68,7 +68,9 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     let mut process = n4.start();
     eventually("n4 is a learner", || (role(&cluster, "n4")? == "learner").then_some(()));
     // A learner serves reads like any other server, and forwards writes.
-    eventually("a read succeeds on n4", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    eventually("a read succeeds on n4", || {
+        at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(())
+    });
     let written = at(&cluster, n4.grpc, &["create", "namespace", "there"]);
     assert!(written.status.success(), "{}", said(&written));
     eventually("n4 is promoted", || cluster.run(&["member", "promote", "n4"], "").status.success().then_some(()));
@@ -78,7 +80,9 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     // After a crash, it rejoins from its stored state.
     process.kill_9();
     let mut process = n4.start();
-    eventually("n4 serves reads again", || at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    eventually("n4 serves reads again", || {
+        at(&cluster, n4.grpc, &["get", "svc", "before"]).status.success().then_some(())
+    });
     // It accepts a leadership transfer.
     cluster.ok(&["operator", "transfer-leader", "n4"], "");
     eventually("n4 is the leader", || (role(&cluster, "n4")? == "leader").then_some(()));
@@ -87,7 +91,9 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     let mut n5 = newcomer(&cluster, 1, ("n5", "n5"));
     n5.command.env("FAIRLEAD_TOKEN", token(&cluster));
     let mut second = n5.start();
-    eventually("a read succeeds on n5", || at(&cluster, n5.grpc, &["get", "svc", "under-n4"]).status.success().then_some(()));
+    eventually("a read succeeds on n5", || {
+        at(&cluster, n5.grpc, &["get", "svc", "under-n4"]).status.success().then_some(())
+    });
     cluster.ok(&["member", "remove", "n5"], "");
     second.kill_9();
     // A second server named n4 is rejected, even with a valid token.
@@ -111,7 +117,9 @@ fn server_joins_is_promoted_and_is_removed_permanently() {
     let mut process = next.start();
     eventually("the new n4 is a learner", || (role(&cluster, "n4")? == "learner").then_some(()));
     // Wait until it has run: a member that never ran has no data to lose and would be allowed to start.
-    eventually("the new n4 serves reads", || at(&cluster, next.grpc, &["get", "svc", "before"]).status.success().then_some(()));
+    eventually("the new n4 serves reads", || {
+        at(&cluster, next.grpc, &["get", "svc", "before"]).status.success().then_some(())
+    });
     process.kill_9();
     std::fs::remove_dir_all(next.dir.join("db")).unwrap();
     // Every restart is rejected, not just the first.
@@ -254,7 +262,9 @@ fn recover_makes_survivor_a_cluster_and_excludes_lost_members() {
     let mut n2 = newcomer(&cluster, 0, ("n2", "n2-new"));
     n2.command.env("FAIRLEAD_TOKEN", token.trim());
     let _n2 = n2.start();
-    eventually("the new n2 joins and is promoted", || alone(&["member", "promote", "n2"]).status.success().then_some(()));
+    eventually("the new n2 joins and is promoted", || {
+        alone(&["member", "promote", "n2"]).status.success().then_some(())
+    });
 }
 
 #[test]

@@ -202,7 +202,11 @@ impl Prometheus {
             let labels = &target["labels"];
             (format!("{} {}", word(&labels["role"]), word(&labels["node"])), word(&target["health"]).to_owned())
         };
-        assert_eq!(active.iter().map(one).collect::<BTreeMap<_, _>>().len(), active.len(), "duplicate targets: {active:#?}");
+        assert_eq!(
+            active.iter().map(one).collect::<BTreeMap<_, _>>().len(),
+            active.len(),
+            "duplicate targets: {active:#?}"
+        );
         active.iter().map(one).collect()
     }
 }

@@ -231,7 +231,9 @@ fn renews_certificates_and_rotates_cas_without_restart() {
     // Wait for three renewals of the server and peer certificates.
     for _ in 0..3 {
         let (server, peer) = (ends("server of n"), ends("peer of n"));
-        eventually("the certificates are renewed", || (ends("server of n") > server && ends("peer of n") > peer).then_some(()));
+        eventually("the certificates are renewed", || {
+            (ends("server of n") > server && ends("peer of n") > peer).then_some(())
+        });
     }
     eventually("the node renews its certificate", || node.output().contains("certificate is new").then_some(()));
     assert!(is_live(&cluster, "a1"));
@@ -656,7 +658,10 @@ fn every_rpc_allows_exactly_the_expected_identities() {
                         let may = if file.package() == "fairlead.v1" {
                             let listed = ALLOWED.iter().find(|(name, _)| *name == rpc);
                             let who = letter.to_ascii_lowercase();
-                            listed.unwrap_or_else(|| panic!("{rpc} is missing from the table of allowed callers")).1.contains(who)
+                            listed
+                                .unwrap_or_else(|| panic!("{rpc} is missing from the table of allowed callers"))
+                                .1
+                                .contains(who)
                         } else {
                             false
                         };
@@ -725,7 +730,8 @@ fn every_rpc_allows_exactly_the_expected_identities() {
                     .map_err(|it| format!("{it:?}")),
                 Err(error) => Err(format!("{error:?}")),
             };
-            let is_tls_failure = |why: &String| why.contains("alert") || why.contains("closed") || why.contains("certificate");
+            let is_tls_failure =
+                |why: &String| why.contains("alert") || why.contains("closed") || why.contains("certificate");
             assert!(answer.as_ref().is_err_and(is_tls_failure), "{answer:?}");
         }
     });

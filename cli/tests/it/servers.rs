@@ -52,7 +52,9 @@ fn writes_fail_without_quorum_and_resume_with_it() {
     for index in [1, 2] {
         cluster.start_server(index);
     }
-    eventually("writes succeed again", || cluster.run(&["apply", "-f", "-"], &service("again")).status.success().then_some(()));
+    eventually("writes succeed again", || {
+        cluster.run(&["apply", "-f", "-"], &service("again")).status.success().then_some(())
+    });
 }
 
 #[test]
@@ -193,7 +195,11 @@ fn history_diff_and_rollback_use_past_revisions() {
     let difference = run(cluster.cli().args(["diff", "svc/web", "--revision", &format!("{first}..{second}")]), "");
     assert_eq!(text(&difference.stdout), "metadata.labels.tier: none → \"front\"\n");
     assert_eq!(difference.status.code(), Some(1));
-    assert_eq!(cluster.ok(&["diff", "svc", "web", "--revision", &second], ""), "", "nothing has changed since that revision");
+    assert_eq!(
+        cluster.ok(&["diff", "svc", "web", "--revision", &second], ""),
+        "",
+        "nothing has changed since that revision"
+    );
     cluster.ok(&["delete", "svc", "web"], "");
     cluster.ok(&["rollback", "svc", "web", "--to-revision", &second, "--dry-run=server"], "");
     assert!(!cluster.run(&["get", "svc", "web"], "").status.success(), "a dry run must not restore the Service");
@@ -230,7 +236,8 @@ fn history_diff_and_rollback_use_past_revisions() {
     let lines: Vec<String> =
         history.lines().map(|line| line.split_whitespace().skip(3).collect::<Vec<_>>().join(" ")).collect();
     assert!(history.lines().all(|line| line.split_whitespace().nth(2) == Some("unsecured")), "{history}");
-    let (label_added, label_removed) = ("metadata.labels.tier: none → \"front\"", "metadata.labels.tier: \"front\" → none");
+    let (label_added, label_removed) =
+        ("metadata.labels.tier: none → \"front\"", "metadata.labels.tier: \"front\" → none");
     assert_eq!(lines, ["created", label_added, "deleted", "created", label_removed], "{history}");
     assert_eq!(cluster.ok(&["history", "svc/web", "--limit", "1", "--no-headers"], "").lines().count(), 1);
     for (args, says) in [
@@ -317,7 +324,9 @@ fn notifies_systemd_of_readiness_watchdog_and_stop() {
     assert!(std::net::TcpStream::connect(https).is_ok());
     assert_eq!((heard(), heard()), ("WATCHDOG=1".to_owned(), "WATCHDOG=1".to_owned()));
     cluster.start_server(1);
-    eventually("the cluster is ready", || cluster.run(&["get", "namespace", "default"], "").status.success().then_some(()));
+    eventually("the cluster is ready", || {
+        cluster.run(&["get", "namespace", "default"], "").status.success().then_some(())
+    });
     hears("WATCHDOG=1");
     eventually("the status reports the server's Raft role", || {
         heard().lines().any(|line| line.contains("2 voters") || line.contains("follows")).then_some(())

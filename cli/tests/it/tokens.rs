@@ -175,10 +175,14 @@ fn token_authenticates_on_every_server_and_never_leaks() {
     let leader = cluster.leader();
     cluster.servers[leader].as_mut().unwrap().kill_9();
     for index in (0..3).filter(|index| *index != leader) {
-        eventually("the remaining servers accept the token", || (answer(&cluster, (index, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+        eventually("the remaining servers accept the token", || {
+            (answer(&cluster, (index, SERVICES), &bearer(&token)).0 == 200).then_some(())
+        });
     }
     cluster.start_server(leader);
-    eventually("the restarted server accepts the token", || (answer(&cluster, (leader, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+    eventually("the restarted server accepts the token", || {
+        (answer(&cluster, (leader, SERVICES), &bearer(&token)).0 == 200).then_some(())
+    });
     // If the full token is passed as an ID, the error does not echo the secret.
     let whole = cluster.run(&["user", "token", "delete", &token.to_string()], "");
     assert!(said(&whole).contains("no token's id") && !said(&whole).contains(&token.secret), "{}", said(&whole));
@@ -294,7 +298,11 @@ fn revoked_or_expired_token_is_rejected_on_every_server() {
         let said = grpc.end();
         assert!(said.contains("the bearer token is not valid"), "{said}");
     }
-    assert!(stays.0.wait(Duration::ZERO).is_none(), "a watch with the user's other token must keep running: {}", stays.0.output());
+    assert!(
+        stays.0.wait(Duration::ZERO).is_none(),
+        "a watch with the user's other token must keep running: {}",
+        stays.0.output()
+    );
     let gone = cluster.run(&["user", "token", "delete", &token.id], "");
     assert!(!gone.status.success() && said(&gone).contains("not found"), "{}", said(&gone));
     // Expiry has the same effect.
@@ -320,7 +328,9 @@ fn lagging_server_rejects_revoked_token() {
     for _ in 0..5 {
         let token = create(&cluster, &["bob"]);
         let behind = (cluster.leader() + 1) % 3;
-        eventually("the follower accepts the token", || (answer(&cluster, (behind, SERVICES), &bearer(&token)).0 == 200).then_some(()));
+        eventually("the follower accepts the token", || {
+            (answer(&cluster, (behind, SERVICES), &bearer(&token)).0 == 200).then_some(())
+        });
         let server = cluster.servers[behind].as_ref().unwrap();
         server.signal(nix::sys::signal::Signal::SIGSTOP);
         // Start the request while the server is paused, so that it arrives before the revocation does.

@@ -31,7 +31,9 @@ impl Dev {
             command.arg(format!("--listen-{face}")).arg(format!("127.0.0.1:{}", free_port()));
         }
         let process = Process::start(&mut command, dir.path().join("log"));
-        let printed = eventually("dev prints its example commands", || Some(process.output()).filter(|text| text.contains("curl")));
+        let printed = eventually("dev prints its example commands", || {
+            Some(process.output()).filter(|text| text.contains("curl"))
+        });
         let line = printed.lines().find(|line| line.contains("curl")).unwrap();
         let netns = line.split_whitespace().nth(3).unwrap().to_owned();
         Self { process, dir, netns }
@@ -54,7 +56,11 @@ impl Dev {
 
     fn stop(mut self) {
         self.process.signal(Signal::SIGTERM);
-        assert!(self.process.wait(Duration::from_secs(20)).expect("the process exits").success(), "{}", self.process.output());
+        assert!(
+            self.process.wait(Duration::from_secs(20)).expect("the process exits").success(),
+            "{}",
+            self.process.output()
+        );
     }
 }
 
@@ -116,7 +122,10 @@ fn nftables_drift_is_diagnosed_and_repair_emits_event() {
         events.lines().find(|line| line.contains("DriftRepaired")).map(str::to_owned)
     });
     assert!(event.contains("Node/dev") && event.contains("ip frontends"), "{event}");
-    assert!(dev.ok(&["events"]).contains("DriftRepaired"), "node events must be in the default namespace, as in Kubernetes");
+    assert!(
+        dev.ok(&["events"]).contains("DriftRepaired"),
+        "node events must be in the default namespace, as in Kubernetes"
+    );
     eventually("the rules are repaired", || dev.fairlead(&["dataplane", "diff"]).status.success().then_some(()));
     dev.stop();
 }
@@ -173,7 +182,9 @@ fn any_server_can_query_any_node() {
     });
     assert!(sh(&format!("ip netns exec {netns} nft flush set ip fairlead cluster-ips")).status.success());
     for index in 0..3 {
-        eventually("the DriftRepaired event", || text(&asked(index, &["events"]).stdout).contains("DriftRepaired").then_some(()));
+        eventually("the DriftRepaired event", || {
+            text(&asked(index, &["events"]).stdout).contains("DriftRepaired").then_some(())
+        });
         let output = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node1"]);
         assert!(text(&output.stdout).contains("is refused"), "{}{}", text(&output.stdout), text(&output.stderr));
         let unknown = asked(index, &["trace", "192.0.2.9", "default/web:80", "--node", "node7"]);

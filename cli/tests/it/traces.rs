@@ -176,7 +176,9 @@ fn unreachable_collector_is_logged_once() {
     cluster.start_all();
     for round in 0..5 {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("web{round}")));
-        eventually("the export failure is logged", || cluster.servers[0].as_ref()?.output().contains("takes no traces").then_some(()));
+        eventually("the export failure is logged", || {
+            cluster.servers[0].as_ref()?.output().contains("takes no traces").then_some(())
+        });
         std::thread::sleep(std::time::Duration::from_millis(200));
     }
     let log = cluster.servers[0].as_ref().unwrap().output();

@@ -39,7 +39,9 @@ fn exceeded_quota_allows_only_deletes_until_space_is_freed() {
     for name in &names {
         cluster.run(&["delete", "service", name], "");
     }
-    eventually("writes succeed again", || cluster.run(&["apply", "-f", "-"], &service("web")).status.success().then_some(()));
+    eventually("writes succeed again", || {
+        cluster.run(&["apply", "-f", "-"], &service("web")).status.success().then_some(())
+    });
     eventually("the alarm clears", || alarms(&cluster).is_empty().then_some(()));
 }
 

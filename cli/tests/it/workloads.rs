@@ -281,7 +281,10 @@ fn node_can_write_only_its_own_workloads() {
             ("pod on another node", workload("db-n2", "n2", |_| {})),
             ("pod without a node", workload("db-n1", "", |_| {})),
             ("name without the node suffix", workload("db", "n1", |_| {})),
-            ("pod without workload annotations", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear())),
+            (
+                "pod without workload annotations",
+                workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().annotations.clear()),
+            ),
             ("finalizers", workload("db-n1", "n1", |pod| pod.metadata.as_mut().unwrap().finalizers.push("a/b".into()))),
         ] {
             assert_eq!(code(n1.write_pod(write(pod, "")).await), Code::PermissionDenied, "{what}");

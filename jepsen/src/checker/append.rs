@@ -101,7 +101,10 @@ impl<'a> Lists<'a> {
             if !list.is_prefix(values) {
                 let at = values.iter().zip(list.longest).take_while(|(one, two)| one == two).count();
                 let (one, two) = (values.get(at), list.longest.get(at));
-                let what = format!("{key}: at position {at}, operation {place} read {one:?} but operation {} read {two:?}", list.by);
+                let what = format!(
+                    "{key}: at position {at}, operation {place} read {one:?} but operation {} read {two:?}",
+                    list.by
+                );
                 self.findings.add("incompatible-order", &[*place, list.by], what);
             }
             let mut seen = BTreeSet::new();

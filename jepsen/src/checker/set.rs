@@ -157,7 +157,9 @@ impl Sweep<'_> {
                 self.findings.add("phantom-value", &[place, add], what);
             }
             if let Some((since, by)) = self.gone.get(value).filter(|(since, _)| *since < op.called) {
-                let what = format!("operation {place} read {value}, which operation {by} showed to be removed at time {since}");
+                let what = format!(
+                    "operation {place} read {value}, which operation {by} showed to be removed at time {since}"
+                );
                 self.findings.add("resurrected", &[place, *by], what);
             }
             let first = self.seen.get(value).copied();

@@ -152,8 +152,9 @@ impl<'a> Witness<'a> {
 
     fn report_replay(&mut self, place: usize, op: &Operation, newest: Newest) {
         let has = found(op).map_or_else(|| "nothing".to_owned(), |(_, value, of)| format!("{value} of revision {of}"));
-        let missed =
-            newest.map_or_else(String::new, |(of, write)| format!(" instead of the write by operation {write} of revision {of}"));
+        let missed = newest.map_or_else(String::new, |(of, write)| {
+            format!(" instead of the write by operation {write} of revision {of}")
+        });
         let own = op.revision().unwrap_or_default();
         let what = format!("operation {place} of revision {own} found {has}{missed}");
         let is_seen = newest.and_then(|(_, write)| self.seen.get(write)).copied().unwrap_or(true);
@@ -195,7 +196,9 @@ impl<'a> Witness<'a> {
                 _ => continue,
             };
             let (than, other) = older;
-            let what = format!("operation {place} has revision {own}, but operation {other} returned earlier with revision {than}");
+            let what = format!(
+                "operation {place} has revision {own}, but operation {other} returned earlier with revision {than}"
+            );
             self.findings.add(kind, &[place, other], what);
         }
     }

@@ -57,10 +57,13 @@ fn obey(shared: &Shared, line: &str) -> anyhow::Result<String> {
     let mut state = shared.state();
     match words[..] {
         ["lose"] => state.lose(None).context("failed to undo all unsynced changes")?,
-        ["tear", seed] => state.lose(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?,
+        ["tear", seed] => {
+            state.lose(Some(Random::new(seed.parse().context("the seed must be an unsigned integer")?)))?
+        }
         ["sync"] => state.sync_all()?,
         ["sync-delay", milliseconds] => {
-            let delay = Duration::from_millis(milliseconds.parse().context("the delay must be a number of milliseconds")?);
+            let delay =
+                Duration::from_millis(milliseconds.parse().context("the delay must be a number of milliseconds")?);
             state.faults.sync_delay = delay.min(LONGEST_DELAY);
         }
         ["fail-sync", word] => state.faults.fail_sync = switch(word)?,

@@ -163,8 +163,14 @@ fn is_mounted(at: &Path) -> bool {
 pub fn serve(at: &Path, backing: &Path, socket: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(backing).with_context(|| backing.display().to_string())?;
     let (at, backing) = (at.canonicalize()?, backing.canonicalize()?);
-    ensure!(!backing.starts_with(&at) && !at.starts_with(&backing), "the mount point and the backing directory must not contain each other");
-    ensure!(!at.to_string_lossy().contains([' ', '\t', '\n', '\\']), "the mount point must not contain whitespace or backslashes");
+    ensure!(
+        !backing.starts_with(&at) && !at.starts_with(&backing),
+        "the mount point and the backing directory must not contain each other"
+    );
+    ensure!(
+        !at.to_string_lossy().contains([' ', '\t', '\n', '\\']),
+        "the mount point must not contain whitespace or backslashes"
+    );
     let (live, removed) = (backing.join(LIVE), backing.join(REMOVED));
     if removed.exists() {
         fs::remove_dir_all(&removed)?;

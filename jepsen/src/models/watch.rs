@@ -379,7 +379,12 @@ mod tests {
 
     #[test]
     fn correct_model_is_safe_and_can_always_catch_up() {
-        for (name, model) in [("two keys", wide()), ("label selector", selective()), ("three servers", members()), ("two watchers", pair())] {
+        for (name, model) in [
+            ("two keys", wide()),
+            ("label selector", selective()),
+            ("three servers", members()),
+            ("two watchers", pair()),
+        ] {
             assert_sound(&format!("watch, {name}"), model, (all_have_the_newest, is_quiet));
         }
     }

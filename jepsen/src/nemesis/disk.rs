@@ -68,7 +68,10 @@ fn clock_file(cluster: &Cluster, host: Host) -> PathBuf {
 fn clock(cluster: &Cluster, random: &mut Random, to: &str) -> anyhow::Result<Installed> {
     let servers: Vec<Host> = cluster.server_hosts().collect();
     let host = *random.pick(&servers).context("no server")?;
-    ensure!(clock_file(cluster, host).exists(), "the server does not run under libfaketime, so its clock cannot be changed");
+    ensure!(
+        clock_file(cluster, host).exists(),
+        "the server does not run under libfaketime, so its clock cannot be changed"
+    );
     set_clock(cluster, host, to)?;
     Ok(Installed { hosts: vec![host], cure: Cure::Clock(host) })
 }
@@ -108,7 +111,11 @@ pub(super) async fn all_whole(cluster: &Cluster) -> anyhow::Result<()> {
     let leader = leader(cluster).await?;
     let status = cluster.status(leader, NOTICE).await.context("the leader did not respond")?;
     let lacking = status.members.iter().find(|member| !member.error.is_empty() || member.revision == 0);
-    ensure!(lacking.is_none(), "member {} is unhealthy or has no data", lacking.map(|member| member.name.as_str()).unwrap_or_default());
+    ensure!(
+        lacking.is_none(),
+        "member {} is unhealthy or has no data",
+        lacking.map(|member| member.name.as_str()).unwrap_or_default()
+    );
     ensure!(status.members.len() == usize::from(cluster.servers), "a member is missing");
     ensure!(status.members.iter().all(|member| member.voter), "a member is not a voter yet");
     Ok(())

@@ -107,8 +107,10 @@ async fn crash(cluster: &Arc<Cluster>, (servers, random): (&[Host], &mut Random)
         if Instant::now() >= deadline {
             cluster.kill(host);
             cluster.start(host)?;
-            bail!("the server did not reach failpoint {point:?}: it got too few writes, or the build has no debug \
-                 assertions");
+            bail!(
+                "the server did not reach failpoint {point:?}: it got too few writes, or the build has no debug \
+                 assertions"
+            );
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

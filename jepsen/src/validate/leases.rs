@@ -44,7 +44,11 @@ pub fn leases(sights: &[Sight], deaths: &[Death]) -> Verdict {
             found.push(anomaly("endpoint-not-back", format!("{death:?}")));
         }
     }
-    if went || !found.is_empty() { verdict(found) } else { Verdict::Unknown("no endpoint removal was observed".to_owned()) }
+    if went || !found.is_empty() {
+        verdict(found)
+    } else {
+        Verdict::Unknown("no endpoint removal was observed".to_owned())
+    }
 }
 
 #[cfg(test)]

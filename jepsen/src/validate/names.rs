@@ -25,8 +25,10 @@ pub fn names(lookups: &[Lookup], records: &[Record]) -> Verdict {
         };
         judged += 1;
         if let Some(why) = wrong {
-            let what =
-                format!("n{} answered {:?} for {}: {why} ({record:?}, {lookup:?})", lookup.node, lookup.said, lookup.name);
+            let what = format!(
+                "n{} answered {:?} for {}: {why} ({record:?}, {lookup:?})",
+                lookup.node, lookup.said, lookup.name
+            );
             found.push(anomaly("stale-dns", what));
         }
     }

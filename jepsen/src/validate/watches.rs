@@ -46,7 +46,12 @@ fn base(session: &Session) -> Option<u64> {
 fn order(session: &Session, found: &mut Vec<Anomaly>) {
     let Some(mut last) = base(session) else { return };
     for event in session.events.iter().filter(|event| event.initial && event.revision > last) {
-        let what = format!("{}: the initial state at revision {last} contains {} of revision {}", place(session), event.key, event.revision);
+        let what = format!(
+            "{}: the initial state at revision {last} contains {} of revision {}",
+            place(session),
+            event.key,
+            event.revision
+        );
         found.push(anomaly("initial-state-from-later", what));
     }
     for event in later(session) {
@@ -68,8 +73,11 @@ fn agreed(sessions: &[Session], found: &mut Vec<Anomaly>) -> Log {
         for event in later(session).filter(|event| event.kind != EventType::Bookmark) {
             match log.get(&event.revision) {
                 Some(known) if known != event => {
-                    let what =
-                        format!("{}: revision {} is {event:?}, but another session received {known:?}", place(session), event.revision);
+                    let what = format!(
+                        "{}: revision {} is {event:?}, but another session received {known:?}",
+                        place(session),
+                        event.revision
+                    );
                     found.push(anomaly("watchers-disagree", what));
                 }
                 Some(_) => {}
@@ -147,7 +155,8 @@ fn starts(sessions: &[Session], history: &[Operation], found: &mut Vec<Anomaly>)
         if let Some(base) = base(session)
             && base < known
         {
-            let what = format!("{}: starts at revision {base}, but revision {known} was already acknowledged", place(session));
+            let what =
+                format!("{}: starts at revision {base}, but revision {known} was already acknowledged", place(session));
             found.push(anomaly("watch-starts-in-the-past", what));
         }
     }

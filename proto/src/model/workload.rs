@@ -124,7 +124,10 @@ pub fn refusal(pod: &Pod, node: &str) -> Option<String> {
         return Some(format!("the name of a workload's pod must end with its node's name: NAME-{node}"));
     }
     if Mark::read(&metadata.annotations).is_none() {
-        return Some(format!("a node may only write pods that are marked as its workloads by these annotations: {}", MARKS[..4].join(", ")));
+        return Some(format!(
+            "a node may only write pods that are marked as its workloads by these annotations: {}",
+            MARKS[..4].join(", ")
+        ));
     }
     if MARKS.iter().any(|key| metadata.annotations.get(*key).is_some_and(|value| value.len() > MAX_MARK)) {
         return Some(format!("workload annotations must be at most {MAX_MARK} bytes long"));

@@ -84,7 +84,12 @@ impl<T> Histogram<T> {
 
     /// Returns the midpoint of the bucket that contains `quantile` (0.0 to 1.0), or 0 if the histogram is empty.
     #[must_use]
-    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an approximate rank is sufficient")]
+    #[allow(
+        clippy::cast_precision_loss,
+        clippy::cast_possible_truncation,
+        clippy::cast_sign_loss,
+        reason = "an approximate rank is sufficient"
+    )]
     pub fn percentile(&self, share: f64) -> u64 {
         let rank = (self.total as f64 * share).ceil().max(1.0) as u64;
         let mut seen = 0_u64;

@@ -71,7 +71,9 @@ impl AccessService {
     /// Returns this member's certificates, or an error if it runs without TLS.
     pub(super) fn keeper(&self) -> Result<&Arc<Keeper>, Status> {
         self.keeper.as_ref().ok_or_else(|| {
-            Status::failed_precondition("this server runs without TLS (--insecure), so it does not use certificates or tokens")
+            Status::failed_precondition(
+                "this server runs without TLS (--insecure), so it does not use certificates or tokens",
+            )
         })
     }
 
@@ -146,7 +148,11 @@ impl AccessService {
     ///
     /// The error does not repeat the ID: the caller may have passed a whole token, whose secret must not be logged.
     async fn delete_token_of(&self, key: Option<String>) -> Result<(), Status> {
-        let key = key.ok_or_else(|| status::bad_request("invalid token ID; run `fairlead token list` or `fairlead user token list` to find the ID"))?;
+        let key = key.ok_or_else(|| {
+            status::bad_request(
+                "invalid token ID; run `fairlead token list` or `fairlead user token list` to find the ID",
+            )
+        })?;
         self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
     }
 
@@ -297,10 +303,10 @@ impl access_server::Access for AccessService {
         let who = caller(&request);
         let UnbindRequest { subject, namespace } = request.into_inner();
         let done = match authz::may(&self.state().await?, &who, (Verb::Admin, &namespace)) {
-            Ok(()) if subject == format!("group:{ADMINS}") && namespace.is_empty() => {
-                Err(status::bad_request("this role binding is built in and cannot be removed; members of the group always have full \
-                     access"))
-            }
+            Ok(()) if subject == format!("group:{ADMINS}") && namespace.is_empty() => Err(status::bad_request(
+                "this role binding is built in and cannot be removed; members of the group always have full \
+                     access",
+            )),
             Ok(()) => {
                 let key = format!("{BINDINGS}{subject}/{namespace}");
                 self.propose(command::Kind::DeleteAccess(DeleteAccess { key })).await
@@ -390,7 +396,9 @@ pub(super) fn is_expired(token: &StoredToken, now_ms: u64) -> bool {
 
 pub(super) fn bounded_request(request: &str) -> Result<(), Status> {
     if request.len() > MAX_REQUEST {
-return Err(status::bad_request(format!("the certificate signing request must be at most {MAX_REQUEST} bytes")));
+        return Err(status::bad_request(format!(
+            "the certificate signing request must be at most {MAX_REQUEST} bytes"
+        )));
     }
     Ok(())
 }

@@ -76,7 +76,8 @@ pub fn decode(input: Option<Input>, options: &WriteOptions) -> Result<Admitted, 
         }
         Some(input::Form::ManifestJson(text)) => {
             let value = serde_json::from_str(&text);
-            let value = value.map_err(|error| Refused::BadRequest(format!("the manifest is not valid JSON: {error}")))?;
+            let value =
+                value.map_err(|error| Refused::BadRequest(format!("the manifest is not valid JSON: {error}")))?;
             decode_value(value, options)
         }
     }

@@ -47,8 +47,10 @@ impl AccessService {
             Status::not_found(format!("{} CA generation {} does not exist", purpose.name(), request.generation))
         })?;
         let successor = known.get(at + 1).ok_or_else(|| {
-            Status::failed_precondition("cannot retire the newest CA generation because it signs new certificates; create a newer one \
-                 first with `fairlead cert rotate`")
+            Status::failed_precondition(
+                "cannot retire the newest CA generation because it signs new certificates; create a newer one \
+                 first with `fairlead cert rotate`",
+            )
         })?;
         // Clients that trust an older generation would keep trusting certificates signed by this one, and they need its
         // cross-certificate to verify the newest generation.

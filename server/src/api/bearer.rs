@@ -122,8 +122,10 @@ fn good<'a>(state: &'a State, id: &str, now_ms: u64) -> Option<&'a StoredToken> 
 /// Returns the error for an invalid token. It reveals neither the token nor why it is invalid.
 #[must_use]
 pub fn refused() -> Status {
-    let message = "the bearer token is not valid: it is unknown, expired or deleted; an administrator can create a new one \
-         with `fairlead user token create`".to_owned();
+    let message =
+        "the bearer token is not valid: it is unknown, expired or deleted; an administrator can create a new one \
+         with `fairlead user token create`"
+            .to_owned();
     status::status(Code::Unauthenticated, Problem { reason: "Unauthorized".into(), message, ..Problem::default() })
 }
 

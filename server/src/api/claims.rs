@@ -16,8 +16,9 @@ pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool)
     for address in outside(service) {
         let owner = address.parse::<IpAddr>().ok().and_then(|address| state.service_at(address));
         if owner.is_some_and(|owner| *owner != key) {
-            warnings
-                .push(format!("{address} is the ClusterIP of another service; nodes will not route it to this service"));
+            warnings.push(format!(
+                "{address} is the ClusterIP of another service; nodes will not route it to this service"
+            ));
             continue;
         }
         let others = state.held_after(Kind::Service, "", None).filter(|(other, _)| **other != key);

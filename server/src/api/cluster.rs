@@ -51,8 +51,10 @@ impl ClusterService {
     /// Returns the error message for a node that is not connected to any server.
     fn absence(&self, node: &str) -> String {
         if self.consensus.local().state.has(&Key::new(Kind::Node, "", node)) {
-            format!("node {node:?} is not connected to any server; check that its agent is running and can reach the \
-                 servers")
+            format!(
+                "node {node:?} is not connected to any server; check that its agent is running and can reach the \
+                 servers"
+            )
         } else {
             format!("node {node:?} does not exist")
         }

@@ -54,7 +54,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let who = caller(&request);
         let turn = self.turns.clone().try_acquire_owned().map_err(|_| {
-            Status::resource_exhausted(format!("{SNAPSHOTS} snapshots are already being saved; retry when one has finished"))
+            Status::resource_exhausted(format!(
+                "{SNAPSHOTS} snapshots are already being saved; retry when one has finished"
+            ))
         })?;
         if !request.into_inner().stale {
             self.consensus.read().await.map_err(|error| status::unreadable(&error))?;

@@ -175,7 +175,9 @@ impl ObjectsService {
         } else {
             let request_id = options.request_id.clone();
             if request_id.as_ref().is_some_and(|id| id.client.is_empty() || id.client.len() > 64 || id.sequence == 0) {
-                return Err(status::bad_request("a request ID must have a client name of 1 to 64 bytes and a sequence number of at least 1"));
+                return Err(status::bad_request(
+                    "a request ID must have a client name of 1 to 64 bytes and a sequence number of at least 1",
+                ));
             }
             let done = self.writer.propose_for(who, request_id, command).await;
             done.map_err(|error| status::not_decided(&error))?

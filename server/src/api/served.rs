@@ -49,8 +49,8 @@ macro_rules! serve_unary {
         let mut call = Call::new($request, MAX_REQUEST);
         Box::pin(async move {
             let result = match call.only().await {
-Ok(message) => $objects.$method(&call.who, message).await,
-Err(error) => Err(error),
+                Ok(message) => $objects.$method(&call.who, message).await,
+                Err(error) => Err(error),
             };
             Ok(framed::one(result.map(ObjectAnswer::framed)))
         })

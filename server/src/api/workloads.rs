@@ -78,7 +78,9 @@ impl WorkloadsService {
         let admitted = admitted(pod)?;
         if uid.is_empty() {
             if written_by(&self.consensus.local().state, &node) >= MOST_PODS {
-                return Err(status::no_room(&format!("node {node:?} already has the maximum of {MOST_PODS} workloads; remove one before adding another")));
+                return Err(status::no_room(&format!(
+                    "node {node:?} already has the maximum of {MOST_PODS} workloads; remove one before adding another"
+                )));
             }
             let draw = Draw { uid: uuid::Uuid::new_v4().to_string(), suffix: String::new() };
             let put = admit::create(&admitted, draw).map_err(refused)?;
@@ -87,10 +89,9 @@ impl WorkloadsService {
         let key = admitted.object.key();
         if let Some(live) = self.live(&key).filter(|live| is_of(live, (&node, &uid)).is_ok()) {
             let outcome = self.propose(&node, update(&admitted, &live)?).await?;
-            let is_newer = outcome
-                .rejection
-                .as_ref()
-                .is_some_and(|rejected| matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound));
+            let is_newer = outcome.rejection.as_ref().is_some_and(|rejected| {
+                matches!(rejected.code(), rejection::Code::Conflict | rejection::Code::NotFound)
+            });
             if !is_newer {
                 return decided(outcome);
             }
@@ -122,7 +123,9 @@ impl WorkloadsService {
 
     async fn tell(&self, request: TellRequest) -> Result<WorkloadResponse, Status> {
         if request.reason.len() > REASON || !request.reason.chars().all(|letter| letter.is_ascii_alphanumeric()) {
-            return Err(status::bad_request("an event's reason must be a CamelCase word of at most 128 ASCII letters and digits"));
+            return Err(status::bad_request(
+                "an event's reason must be a CamelCase word of at most 128 ASCII letters and digits",
+            ));
         }
         let node = request.node.clone();
         let fresh = event(request, now_ms());
@@ -186,7 +189,9 @@ impl workloads_server::Workloads for WorkloadsService {
 /// Checks that `node` is a valid name and that a calling node acts only for itself.
 fn itself(who: &Identity, node: &str) -> Result<(), Status> {
     match who {
-        Identity::Node(name) if name != node => Err(forbidden(format!("{who} is not allowed to write for node {node:?}"))),
+        Identity::Node(name) if name != node => {
+            Err(forbidden(format!("{who} is not allowed to write for node {node:?}")))
+        }
         _ if !fairlead_proto::convert::is_dns1123_subdomain(node) => {
             Err(status::bad_request(format!("node name {node:?} is not a DNS-1123 subdomain")))
         }

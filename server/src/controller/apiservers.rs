@@ -295,11 +295,23 @@ mod tests {
         let all = round(&mut heard, [says(a, 7), says(b, 7), says("127.0.0.1:7443", 7)]);
         assert_eq!(all, servers(&[a, b]), "loopback addresses are excluded");
         assert_eq!(round(&mut heard, [says(a, 7), None, None]), servers(&[a, b]), "one missed poll is tolerated");
-        assert_eq!(round(&mut heard, [says(a, 7), says(b, 6), None]), servers(&[a]), "a response from another term counts as missed");
+        assert_eq!(
+            round(&mut heard, [says(a, 7), says(b, 6), None]),
+            servers(&[a]),
+            "a response from another term counts as missed"
+        );
         assert_eq!(round(&mut heard, [says(a, 7), says(b, 7), None]), servers(&[a, b]));
         assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]));
-        assert_eq!(round(&mut heard, [None, None, None]), servers(&[a, b]), "the last endpoints stay when the leader is cut off");
-        assert_eq!(round(&mut heard, [says(a, 7), says("", 7), None]), servers(&[a]), "a member that stops serving is removed immediately");
+        assert_eq!(
+            round(&mut heard, [None, None, None]),
+            servers(&[a, b]),
+            "the last endpoints stay when the leader is cut off"
+        );
+        assert_eq!(
+            round(&mut heard, [says(a, 7), says("", 7), None]),
+            servers(&[a]),
+            "a member that stops serving is removed immediately"
+        );
     }
 
     #[test]

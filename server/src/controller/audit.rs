@@ -74,8 +74,10 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
         let all = collect(&consensus, own).await;
         let verdict = judge(&status.voters, &all);
         if let (Some(index), true) = (verdict.unclear, verdict.wrong.is_empty()) {
-            let said = format!("the members' states differ at log index {index}, and there is no majority yet to determine which \
-                 is correct; if this persists, run `fairlead snapshot save` against each member and report a bug");
+            let said = format!(
+                "the members' states differ at log index {index}, and there is no majority yet to determine which \
+                 is correct; if this persists, run `fairlead snapshot save` against each member and report a bug"
+            );
             alarms.set("divergence", Some(said));
         }
         let agreed = verdict == Verdict::default();
@@ -146,6 +148,10 @@ mod tests {
         let mixed = all(&[(1, &[(128, "x"), (130, "y")]), (2, &[(128, "a"), (130, "b")]), (3, &[(128, "a")])]);
         assert_eq!(judge(&voters, &mixed), Verdict { wrong: BTreeMap::from([(1, 128)]), unclear: Some(130) });
         let learner = all(&[(1, &[(64, "a")]), (4, &[(64, "x")]), (5, &[(64, "x")])]);
-        assert_eq!(judge(&BTreeSet::from([1]), &learner), wrong(&[(4, 64), (5, 64)]), "learners do not count towards the majority");
+        assert_eq!(
+            judge(&BTreeSet::from([1]), &learner),
+            wrong(&[(4, 64), (5, 64)]),
+            "learners do not count towards the majority"
+        );
     }
 }

@@ -73,7 +73,7 @@ mod tests {
     fn event_expires_an_hour_after_last_occurrence() {
         let mut world = World::newest();
         let mut told = |name: &str, last: &str, extra: &str| {
-let stored = Event { last_timestamp: last.into(), extra_json: extra.into(), ..event(name) };
+            let stored = Event { last_timestamp: last.into(), extra_json: extra.into(), ..event(name) };
             world.run(put_with(stored.into(), None));
         };
         let told_at = 1_700_000_003;

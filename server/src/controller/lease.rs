@@ -206,6 +206,10 @@ mod tests {
         let words = HashMap::from([("a".to_owned(), heard(60, now))]);
         assert_eq!(judge(&[lease("a")], &words, now, Duration::from_secs(4)), Judgement::default());
         assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(4)), Judgement::default());
-        assert_eq!(judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(6)).expire.len(), 1, "the node never sent a heartbeat");
+        assert_eq!(
+            judge(&[lease("a")], &HashMap::new(), now, Duration::from_secs(6)).expire.len(),
+            1,
+            "the node never sent a heartbeat"
+        );
     }
 }

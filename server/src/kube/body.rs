@@ -27,9 +27,9 @@ pub fn decode(media_type: &str, body: &[u8]) -> Result<Noted, Failure> {
     let decoded = match media_type {
         "application/json" => json(body)?,
         "application/yaml" | "application/apply-patch+yaml" => yaml(body)?,
-        "application/vnd.kubernetes.protobuf" => protobuf::decode(body)
-            .map(Noted::from)
-            .map_err(|why| Failure::bad_request(format!("failed to decode the request body as Kubernetes protobuf: {why}")))?,
+        "application/vnd.kubernetes.protobuf" => protobuf::decode(body).map(Noted::from).map_err(|why| {
+            Failure::bad_request(format!("failed to decode the request body as Kubernetes protobuf: {why}"))
+        })?,
         _ => return Err(Failure::media_type(ACCEPTED)),
     };
     if too_deep(&decoded.value, 0) {

@@ -111,7 +111,11 @@ fn deletion(writing: &Writing<'_>, key: &Key, options: &Value) -> Result<DeleteR
     }
     let revision = match text("/preconditions/resourceVersion")?.as_str() {
         "" => 0,
-        digits => digits.parse().map_err(|_| Failure::bad_request(format!("DeleteOptions: /preconditions/resourceVersion must be a string of digits, got {digits:?}")))?,
+        digits => digits.parse().map_err(|_| {
+            Failure::bad_request(format!(
+                "DeleteOptions: /preconditions/resourceVersion must be a string of digits, got {digits:?}"
+            ))
+        })?,
     };
     Ok(DeleteRequest {
         key: Some(key.to_wire()),

@@ -126,7 +126,10 @@ mod tests {
             slices[0]["metadata"]["name"].as_str().unwrap().to_owned()
         };
         assert_eq!(source(Kind::EndpointSlice, &rendered("web")), of_web);
-        assert_eq!(source(Kind::EndpointSlice, &rendered("db")).as_deref(), Some(r#"it is derived from endpoints "db""#));
+        assert_eq!(
+            source(Kind::EndpointSlice, &rendered("db")).as_deref(),
+            Some(r#"it is derived from endpoints "db""#)
+        );
         let events = happened::events(&world.snapshot, world.snapshot.state.revision());
         for event in events.filter(|event| event.metadata().namespace == "default") {
             let derived = at(&world.snapshot, &event.key()).unwrap();

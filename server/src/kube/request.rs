@@ -41,8 +41,9 @@ pub enum Path {
 pub fn path(raw: &str) -> Result<Path, Failure> {
     let mut segments = Vec::new();
     for segment in raw.split('/').filter(|segment| !segment.is_empty()) {
-        let segment =
-            percent_decode_str(segment).decode_utf8().map_err(|_| Failure::bad_request("the request path is not valid UTF-8"))?;
+        let segment = percent_decode_str(segment)
+            .decode_utf8()
+            .map_err(|_| Failure::bad_request("the request path is not valid UTF-8"))?;
         if segment.contains(['/', '\0', '%']) || segment == "." || segment == ".." {
             return Err(Failure::bad_request(format!("invalid path segment {segment:?}")));
         }

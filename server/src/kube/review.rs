@@ -20,7 +20,9 @@ pub fn answer(state: &State, who: &Identity, (plural, given): (&str, Value)) -> 
         _ => return None,
     };
     // The response is the submitted object with a status added.
-    let Value::Object(_) = given else { return Some(Err(Failure::bad_request("the request body must be a review object"))) };
+    let Value::Object(_) = given else {
+        return Some(Err(Failure::bad_request("the request body must be a review object")));
+    };
     Some(answered(state, who, given))
 }
 

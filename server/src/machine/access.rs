@@ -66,7 +66,10 @@ pub(super) fn put(draft: &mut Draft<'_>, put: &PutAccess) -> Result<Done, Reject
     }
     let sort = key.split_inclusive('/').next().unwrap_or_default();
     if old.is_none() && draft.state.access(sort).count() >= MOST {
-        return Err(refused(Code::Exhausted, format!("the limit of {MOST} access records with prefix {sort} is reached; delete some first")));
+        return Err(refused(
+            Code::Exhausted,
+            format!("the limit of {MOST} access records with prefix {sort} is reached; delete some first"),
+        ));
     }
     draft.put_access(&key, Some(record));
     Ok(Done::effect(if old.is_some() { WriteEffect::Configured } else { WriteEffect::Created }))
@@ -80,7 +83,10 @@ pub(super) fn delete(draft: &mut Draft<'_>, delete: &DeleteAccess) -> Result<Don
     if let Some((purpose, _)) = delete.key.strip_prefix(AUTHORITIES).and_then(|rest| rest.split_once('/')) {
         let newest = draft.state.access(&format!("{AUTHORITIES}{purpose}/")).last().map(|(key, _)| key.clone());
         if newest.as_deref() == Some(delete.key.as_str()) {
-            return Err(refused(Code::Forbidden, format!("cannot delete {}: it is the signing CA; run `fairlead cert rotate` first", delete.key)));
+            return Err(refused(
+                Code::Forbidden,
+                format!("cannot delete {}: it is the signing CA; run `fairlead cert rotate` first", delete.key),
+            ));
         }
     }
     draft.put_access(&delete.key, None);

@@ -336,7 +336,11 @@ mod tests {
             assert!(address.is_ipv6() || address != net.broadcast(), "{address} of {cidr}");
             assert!(seen.insert(address));
             let offset = number(address) - base;
-            assert_eq!(offset > band, count < usable - band.min(usable), "{cidr}: allocation {count} got offset {offset}");
+            assert_eq!(
+                offset > band,
+                count < usable - band.min(usable),
+                "{cidr}: allocation {count} got offset {offset}"
+            );
         }
         assert_eq!(addresses.next(1).is_none(), usable <= 600, "{cidr}");
         assert_eq!(addresses.taken(), usable.min(600));

@@ -128,7 +128,11 @@ fn set_node(node: &mut Node, message: Option<String>, now: &str) {
 }
 
 /// Sets a condition to True with `message`, or removes it if there is no message.
-fn set_or_remove(conditions: &mut Vec<Condition>, (name, reason): (&str, &str), (message, now): (Option<String>, &str)) {
+fn set_or_remove(
+    conditions: &mut Vec<Condition>,
+    (name, reason): (&str, &str),
+    (message, now): (Option<String>, &str),
+) {
     let Some(message) = message else {
         conditions.retain(|one| one.r#type != name);
         return;

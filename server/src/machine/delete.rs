@@ -64,7 +64,9 @@ fn missing(state: &State, key: &Key) -> Rejection {
     match record.filter(|record| state.has(&Key::new(Kind::Endpoints, &key.namespace, *record))) {
         Some(record) => outcome::forbidden(
             key,
-            &format!("it is rendered from endpoints {record:?}; change that object or the pods that it is derived from"),
+            &format!(
+                "it is rendered from endpoints {record:?}; change that object or the pods that it is derived from"
+            ),
         ),
         None => outcome::not_found(key),
     }

@@ -21,12 +21,18 @@ pub fn free_id(state: &State, first: u64, again: impl Fn(u32) -> u64) -> u64 {
 pub(super) fn set(draft: &mut Draft<'_>, set: &SetMember) -> Result<Done, Rejection> {
     let member = set.member.as_ref().ok_or_else(|| outcome::invalid_command(&[Invalid::required("member", "")]))?;
     if draft.state.is_retired(member.id) {
-        return Err(refused(Code::Forbidden, format!("member {} was removed from the cluster and cannot rejoin with the same ID", member.name)));
+        return Err(refused(
+            Code::Forbidden,
+            format!("member {} was removed from the cluster and cannot rejoin with the same ID", member.name),
+        ));
     }
     if set.join {
         let taken = |other: &Member| other.id == member.id || other.name == member.name;
         if draft.state.members().any(|other| taken(other) && identity(other) != identity(member)) {
-            return Err(refused(Code::AlreadyExists, format!("a member with the name or ID of {} already exists", member.name)));
+            return Err(refused(
+                Code::AlreadyExists,
+                format!("a member with the name or ID of {} already exists", member.name),
+            ));
         }
     }
     // Preserve the fields that other commands set. In particular, a member cannot undrain itself.

@@ -181,7 +181,10 @@ mod tests {
         for _ in 0..2 {
             for (index, one) in packed.iter().enumerate() {
                 assert_eq!(decoded.object(one).metadata().name, format!("s{index}"));
-                assert!(Arc::ptr_eq(&decoded.object(one), &decoded.object(one)), "the second lookup must hit the cache");
+                assert!(
+                    Arc::ptr_eq(&decoded.object(one), &decoded.object(one)),
+                    "the second lookup must hit the cache"
+                );
             }
         }
         let last = packed.last().unwrap();

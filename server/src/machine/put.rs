@@ -206,7 +206,11 @@ fn check_room_for_events(draft: &Draft<'_>, key: &Key) -> Result<(), Rejection> 
         return Ok(());
     }
     let why = format!("the limit of {MAX_EVENTS} events is reached");
-    let hint = Invalid::forbidden("metadata.name", "events expire one hour after their last occurrence; retry later or delete some").to_wire();
+    let hint = Invalid::forbidden(
+        "metadata.name",
+        "events expire one hour after their last occurrence; retry later or delete some",
+    )
+    .to_wire();
     Err(outcome::exhausted(key, &why, hint))
 }
 
@@ -218,7 +222,10 @@ fn check_room_for_slice(
     is_new: bool,
 ) -> Result<(), Rejection> {
     if is_new && draft.state.slice_count() >= MAX_SLICES {
-        return Err(outcome::forbidden(key, &format!("the limit of {MAX_SLICES} EndpointSlices is reached; delete some first")));
+        return Err(outcome::forbidden(
+            key,
+            &format!("the limit of {MAX_SLICES} EndpointSlices is reached; delete some first"),
+        ));
     }
     let Some(service) = slices::service_of(slice) else { return Ok(()) };
     let others = draft.state.slices_of(&key.namespace, service);

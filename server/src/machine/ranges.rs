@@ -200,7 +200,9 @@ mod tests {
         assert!(ranges.take(four) && ranges.take(six) && !ranges.take(six) && !ranges.take(other));
         assert_eq!((ranges.taken(), ranges.of("IPv6").unwrap().taken()), (2, 1));
         assert_eq!(ranges.check(six), Err(Refused::Taken));
-        let Err(Refused::OutOfRange { range, .. }) = ranges.check(other) else { panic!("expected an out-of-range error") };
+        let Err(Refused::OutOfRange { range, .. }) = ranges.check(other) else {
+            panic!("expected an out-of-range error")
+        };
         assert_eq!(range, "fd00:96::/124");
         assert!(ranges.release(four) && ranges.release(six) && !ranges.release(four));
         assert_eq!(ranges, Ranges::new("10.96.0.0/28,fd00:96::/124".parse().unwrap()));

@@ -28,8 +28,10 @@ pub enum DecodeError {
     #[error("the state has more than one meta record")]
     TwoMetas,
     /// The records have a newer format than this binary supports.
-    #[error("the state has format version {0}, but this binary supports only up to {FORMAT_VERSION}; start the \
-         version that wrote it")]
+    #[error(
+        "the state has format version {0}, but this binary supports only up to {FORMAT_VERSION}; start the \
+         version that wrote it"
+    )]
     Format(u32),
     /// The cluster's settings are invalid.
     #[error("the state has invalid cluster settings: {0}")]

@@ -143,7 +143,9 @@ pub fn sign(
     params.use_authority_key_identifier_extension = true;
     let now = at(now_ms).map_err(|why| refuse(&why))?;
     (params.not_before, params.not_after) = (now - EARLIER, now + life);
-    let dns = |name: &str| name.try_into().map(SanType::DnsName).map_err(|_| refuse(&format!("{name:?} is not a valid DNS name")));
+    let dns = |name: &str| {
+        name.try_into().map(SanType::DnsName).map_err(|_| refuse(&format!("{name:?} is not a valid DNS name")))
+    };
     match subject {
         Subject::Server(member) => {
             if asked.params.subject_alt_names.len() > MAX_NAMES {
@@ -194,7 +196,8 @@ fn name(common: &str, organisations: &[&str]) -> DistinguishedName {
 
 fn at(ms: u64) -> Result<OffsetDateTime, String> {
     let seconds = i64::try_from(ms / 1_000).unwrap_or(i64::MAX);
-    OffsetDateTime::from_unix_timestamp(seconds).map_err(|_| "the system clock is out of range; check this host's time".to_owned())
+    OffsetDateTime::from_unix_timestamp(seconds)
+        .map_err(|_| "the system clock is out of range; check this host's time".to_owned())
 }
 
 #[cfg(test)]

@@ -353,7 +353,10 @@ pub fn init(folder: &Path, servers: &[String]) -> Result<(), PkiError> {
     let ca = folder.join("ca");
     std::fs::create_dir_all(&ca)?;
     if std::fs::read_dir(&ca)?.next().is_some() {
-        let why = format!("{} is not empty; refusing to overwrite existing CAs, so use them or choose another directory", ca.display());
+        let why = format!(
+            "{} is not empty; refusing to overwrite existing CAs, so use them or choose another directory",
+            ca.display()
+        );
         return Err(std::io::Error::new(std::io::ErrorKind::AlreadyExists, why).into());
     }
     for purpose in Purpose::ALL {

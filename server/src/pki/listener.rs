@@ -169,7 +169,8 @@ async fn accept(listener: Port, security: Security, ready: mpsc::Sender<Connecti
                     let is_user = matches!(identity, Identity::User { .. });
                     let issuer = shown.filter(|_| is_user).map(|shown| issuer(shown).into());
                     let caller = Caller { identity, issuer, remote: Some(remote) };
-                    let _ = ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: permit }).await;
+                    let _ =
+                        ready.send(Connection { stream: Stream::Tls(Box::new(stream)), caller, _open: permit }).await;
                 }
                 Ok(Err(error)) => strange(remote, &error.to_string()),
                 Err(_) => strange(remote, "timed out after 5 s"),

@@ -149,6 +149,8 @@ impl Consensus {
         if willing >= 2.min(voters.len().saturating_sub(1)).max(1) {
             return Ok(());
         }
-        Err(ManageError::Refused(format!("too few other voters are reachable and undrained ({willing}); restore or undrain one first")))
+        Err(ManageError::Refused(format!(
+            "too few other voters are reachable and undrained ({willing}); restore or undrain one first"
+        )))
     }
 }

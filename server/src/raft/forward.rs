@@ -81,7 +81,8 @@ impl Forwarder {
         {
             return Ok(queue.clone());
         }
-        let unknown = || ProposeError::NotProposed(format!("the address of leader {leader} is not known to this member yet"));
+        let unknown =
+            || ProposeError::NotProposed(format!("the address of leader {leader} is not known to this member yet"));
         let client = self.peers.client(leader).ok_or_else(unknown)?;
         let (queue, waiting) = mpsc::channel(QUEUE);
         let body = Body { waiting, sent: Arc::default(), header: self.peers.header(leader) };
@@ -264,7 +265,11 @@ impl Line {
             let _ = reply.send(Ok(outcome));
         }
         if behind > 0 {
-            tracing::warn!(writes = behind, applied, "acknowledged writes that this lagging member has not applied yet");
+            tracing::warn!(
+                writes = behind,
+                applied,
+                "acknowledged writes that this lagging member has not applied yet"
+            );
         }
     }
 }
@@ -322,7 +327,9 @@ fn sort_out(proposals: Vec<Proposal>, refused: Option<&Status>) -> (Vec<Decision
         let entry = match (refused, Logged::decode(&proposal.entry)) {
             (Some(why), _) => Err(why.message().to_owned()),
             (None, Ok(entry)) if entry.is_known() => Ok(entry),
-            (None, Ok(_)) => Err("the leader does not support this command; it may be running an older version".to_owned()),
+            (None, Ok(_)) => {
+                Err("the leader does not support this command; it may be running an older version".to_owned())
+            }
             (None, Err(error)) => Err(format!("failed to decode the entry: {error}")),
         };
         match entry {

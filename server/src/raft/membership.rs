@@ -132,7 +132,9 @@ impl Consensus {
             }
         };
         let late = |_| {
-            ManageError::Unavailable("the membership change did not finish within 20 s; check `fairlead member list` before retrying".into())
+            ManageError::Unavailable(
+                "the membership change did not finish within 20 s; check `fairlead member list` before retrying".into(),
+            )
         };
         timeout(CHANGED_WITHIN, made).await.map_err(late)?
     }
@@ -204,7 +206,10 @@ impl Consensus {
             return Err(ManageError::Refused(format!("{} has not caught up: {how}; try again later", promote.name)));
         }
         if self.status_of(id).await.is_none() {
-            return Err(ManageError::Refused(format!("{} is unreachable; make sure that it is running before promoting it", promote.name)));
+            return Err(ManageError::Refused(format!(
+                "{} is unreachable; make sure that it is running before promoting it",
+                promote.name
+            )));
         }
         self.change(ChangeMembers::AddVoterIds(BTreeSet::from([id])), true).await?;
         Ok(changed(format!("{} is now a voter", promote.name)))
@@ -218,7 +223,9 @@ impl Consensus {
             self.would_go_on(&rest, &remove.name).await?;
             // A leader does not remove itself. It transfers leadership, and the request is retried on its successor.
             if id == self.inner.id {
-                let nobody = || ManageError::Refused("cannot remove the leader: no other voter is available to take over".into());
+                let nobody = || {
+                    ManageError::Refused("cannot remove the leader: no other voter is available to take over".into())
+                };
                 self.hand_over(self.heir().await.ok_or_else(nobody)?).await?;
                 return Err(ManageError::Moved);
             }
@@ -241,7 +248,9 @@ impl Consensus {
 
     async fn transfer(&self, transfer: &TransferRequest) -> Managed {
         let heir = if transfer.name.is_empty() {
-            self.heir().await.ok_or_else(|| ManageError::Refused("no other voter is available to take over leadership".into()))?
+            self.heir()
+                .await
+                .ok_or_else(|| ManageError::Refused("no other voter is available to take over leadership".into()))?
         } else {
             self.member_called(&transfer.name)?
         };
@@ -338,8 +347,10 @@ impl Consensus {
 /// Returns the user-facing explanation for a member that is in the replicated state but not in Raft's membership.
 #[must_use]
 pub fn why_lost(name: &str) -> String {
-    format!("{name} is either still joining or was lost in a recovery; if it was lost, run `fairlead member remove \
-         {name}` to free its name")
+    format!(
+        "{name} is either still joining or was lost in a recovery; if it was lost, run `fairlead member remove \
+         {name}` to free its name"
+    )
 }
 
 /// Validates a join request and returns the member record to store. A retry with the same nonce gets the existing
@@ -366,10 +377,15 @@ fn joining(state: &State, join: &JoinRequest) -> Result<Member, ManageError> {
     let port = join.peer_address.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok());
     let is_address = port.is_some() && Endpoint::from_shared(format!("http://{}", join.peer_address)).is_ok();
     if join.nonce.is_empty() || join.nonce.len() > 64 || !is_address {
-        return Err(ManageError::Refused("a join request requires a nonce of at most 64 bytes and a peer address in the form host:port".into()));
+        return Err(ManageError::Refused(
+            "a join request requires a nonce of at most 64 bytes and a peer address in the form host:port".into(),
+        ));
     }
     if let Some(other) = state.members().find(|member| member.peer_address == join.peer_address) {
-        return Err(ManageError::Refused(format!("{} is already the peer address of {}", join.peer_address, other.name)));
+        return Err(ManageError::Refused(format!(
+            "{} is already the peer address of {}",
+            join.peer_address, other.name
+        )));
     }
     if state.members().count() >= MOST {
         return Err(ManageError::Refused(format!("the cluster already has the maximum of {MOST} members")));

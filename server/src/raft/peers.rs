@@ -219,7 +219,11 @@ impl Peers {
             // The sender may have joined after this member's log ends and be the only source of newer entries. Accept
             // it, unless a known leader is already replicating to this member.
             let is_member = matches!(caller, Identity::Unsecured | Identity::Member(_));
-            return if is_member && !self.is_led() { Ok(()) } else { refuse("the sender is not a member of the cluster") };
+            return if is_member && !self.is_led() {
+                Ok(())
+            } else {
+                refuse("the sender is not a member of the cluster")
+            };
         };
         match caller {
             Identity::Unsecured => Ok(()),

@@ -135,7 +135,10 @@ impl Consensus {
         }
         let name = self.inner.peers.members().remove(&leader).map_or_else(|| leader.to_string(), |member| member.name);
         if !self.majority_finds(&vote, (leader, &voters)).await {
-            tracing::info!(leader = name, "leader appears to be down, but no majority would elect this member; not starting an early election");
+            tracing::info!(
+                leader = name,
+                "leader appears to be down, but no majority would elect this member; not starting an early election"
+            );
             return;
         }
         tracing::warn!(leader = name, "leader is down; starting an early election");

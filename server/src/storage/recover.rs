@@ -47,7 +47,8 @@ pub fn recover(path: &Path, look_only: bool) -> Result<Recovered, OpenError> {
     let database = open::open_database(path)?;
     let identity = database.get(keys::META, keys::IDENTITY).map_err(damaged)?;
     let identity = String::from_utf8_lossy(&identity.unwrap_or_default()).into_owned();
-    let (name, founding) = identity.split_once('\n').ok_or_else(|| damaged("the database has no identity record".into()))?;
+    let (name, founding) =
+        identity.split_once('\n').ok_or_else(|| damaged("the database has no identity record".into()))?;
     let joined = Joined::read(path).map_err(failed)?.filter(|joined| joined.id != 0);
     let id = joined.as_ref().map_or_else(|| member_id(name), |joined| joined.id);
     let log = load::log(&database).map_err(damaged)?;

@@ -189,7 +189,10 @@ impl Incoming {
     /// Fails on an I/O error or if the snapshot is damaged.
     pub async fn finish(mut self, sum: &[u8]) -> io::Result<Built> {
         if self.hasher.finalize()[..] != *sum {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "the received snapshot does not match its checksum"));
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the received snapshot does not match its checksum",
+            ));
         }
         self.file.flush().await?;
         self.file.sync_all().await?;

@@ -296,7 +296,11 @@ mod tests {
         board.take_report("n2", vec![report("node1", 3, 4_000)]);
         assert_eq!(board.look(|words| words["node1"].acknowledged), 7);
         board.take_report("n1", vec![report("node1", 8, 100)]);
-        assert_eq!(board.look(|words| words["node1"].acknowledged), 8, "a report from the same server always replaces the status");
+        assert_eq!(
+            board.look(|words| words["node1"].acknowledged),
+            8,
+            "a report from the same server always replaces the status"
+        );
     }
 
     #[test]

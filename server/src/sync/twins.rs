@@ -133,7 +133,11 @@ mod tests {
         assert_eq!(twins.of("n", at(21)), None);
         // The first run is still active.
         twins.hear("n", first, (5, at(22)));
-        assert_eq!(twins.of("n", at(22)), Some((vec!["10.0.0.1", "10.0.0.2"], 5)), "the lowest acknowledged revision counts");
+        assert_eq!(
+            twins.of("n", at(22)),
+            Some((vec!["10.0.0.1", "10.0.0.2"], 5)),
+            "the lowest acknowledged revision counts"
+        );
         assert!(twins.alarm(at(22)).unwrap().contains("n (at 10.0.0.1 and 10.0.0.2)"));
         assert_eq!(twins.alarm(at(90)), None, "both runs have expired");
         twins.hear("n", second, (9, at(81)));

@@ -104,7 +104,9 @@ async fn once(consensus: &Consensus, schedule: &Schedule) -> Result<(), String> 
         return Ok(());
     }
     let confirmed = tokio::time::timeout(CONFIRMED_WITHIN, consensus.read()).await;
-    confirmed.map_err(|_| "timed out waiting for a quorum to confirm that the state is current".to_owned())?.map_err(|error| error.to_string())?;
+    confirmed
+        .map_err(|_| "timed out waiting for a quorum to confirm that the state is current".to_owned())?
+        .map_err(|error| error.to_string())?;
     let (view, position) = consensus.position();
     let revision = view.state.revision();
     let keep = schedule.keep;

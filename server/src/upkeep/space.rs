@@ -61,10 +61,10 @@ pub struct Verdict {
 /// margin.
 #[must_use]
 pub fn judge(limits: Limits, seen: &Seen, was: &Verdict) -> Verdict {
-let lower = |limit: u64, tripped: bool| if tripped { limit / 100 * AGAIN_PERCENT } else { limit };
-let higher = |limit: u64, tripped: bool| if tripped { limit.saturating_add(limit / 20) } else { limit };
+    let lower = |limit: u64, tripped: bool| if tripped { limit / 100 * AGAIN_PERCENT } else { limit };
+    let higher = |limit: u64, tripped: bool| if tripped { limit.saturating_add(limit / 20) } else { limit };
     let refused = was.refuse.is_some();
-let is_short = |free: Option<u64>, tripped: bool| free.is_some_and(|free| free < higher(limits.min_free, tripped));
+    let is_short = |free: Option<u64>, tripped: bool| free.is_some_and(|free| free < higher(limits.min_free, tripped));
     let short: Vec<&str> =
         seen.voters.iter().filter(|(_, free)| is_short(**free, refused)).map(|(name, _)| name.as_str()).collect();
     let refuse = if limits.quota > 0 && seen.state >= lower(limits.quota, refused) {
@@ -157,7 +157,13 @@ pub async fn run(
             );
         }
         space.set(verdict.refuse.as_deref());
-        alarms.set("space", verdict.refuse.clone().map(|why| format!("writes are blocked, except for deletions and Node updates: {why}")));
+        alarms.set(
+            "space",
+            verdict
+                .refuse
+                .clone()
+                .map(|why| format!("writes are blocked, except for deletions and Node updates: {why}")),
+        );
         alarms.set("disk", verdict.alarm.clone());
         was = verdict;
     }
@@ -209,7 +215,11 @@ mod tests {
         let own = judge(LIMITS, &seen(1, [Some(199), Some(900), None]), &none);
         assert_eq!(own.refuse, None, "the other voters still form a quorum");
         assert!(own.alarm.as_ref().unwrap().starts_with("n1 has 199 MiB of free disk space"), "{own:?}");
-        assert_eq!(judge(LIMITS, &seen(1, [Some(900), Some(1), None]), &none), none, "an unreachable voter does not count as low on space");
+        assert_eq!(
+            judge(LIMITS, &seen(1, [Some(900), Some(1), None]), &none),
+            none,
+            "an unreachable voter does not count as low on space"
+        );
         let most = judge(LIMITS, &seen(1, [Some(900), Some(1), Some(2)]), &none);
         assert!(most.refuse.as_ref().unwrap().starts_with("free disk space on n2, n3 is below 200 MiB"), "{most:?}");
         assert_eq!(most.alarm, None);

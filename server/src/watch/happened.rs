@@ -201,7 +201,11 @@ mod tests {
         world.run(put_with(service("web").into(), None));
         world.run(put_with(event_of("web.1").into(), None));
         let listed = list(&world.snapshot, "default", "involvedObject.name=web,reason!=EndpointsChanged");
-        assert_eq!(reasons(&listed), ["Created", "Created", "Probed"], "expected one Event each for the Service, its Endpoints and the client");
+        assert_eq!(
+            reasons(&listed),
+            ["Created", "Created", "Probed"],
+            "expected one Event each for the Service, its Endpoints and the client"
+        );
         let last = world.snapshot.history.after(world.snapshot.state.revision() - 1).unwrap().next().unwrap();
         let words = told(&last).unwrap();
         assert_eq!((words.reason.as_str(), words.key.unwrap().name.as_str()), ("Probed", "web"));

@@ -130,7 +130,9 @@ fn json_patches() {
         if let Value::Array(operations) = patch {
             let reference = operations.iter().try_fold(live.clone(), rfc_6902);
             match (&result, reference) {
-                (Ok(found), Some(expected)) => assert!(same(found, &expected), "patch produced {found}, expected {expected}"),
+                (Ok(found), Some(expected)) => {
+                    assert!(same(found, &expected), "patch produced {found}, expected {expected}")
+                }
                 (Err(_), None) => {}
                 (Ok(found), None) => panic!("patch should have been rejected, but produced {found}"),
                 // Unlike the reference, the server enforces limits and requires the result to be an object.

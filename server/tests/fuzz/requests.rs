@@ -223,7 +223,9 @@ fn accept_law(header: &str, endpoint: Endpoint) -> String {
         }
     }
     match (&found, endpoint) {
-        (Ok(Wanted::Yaml), Endpoint::Watch | Endpoint::OpenApiV2) => panic!("{header}: chose YAML for a route that does not serve it"),
+        (Ok(Wanted::Yaml), Endpoint::Watch | Endpoint::OpenApiV2) => {
+            panic!("{header}: chose YAML for a route that does not serve it")
+        }
         (Ok(Wanted::OpenApiV2Protobuf), endpoint) => assert_eq!(endpoint, Endpoint::OpenApiV2),
         (Ok(Wanted::AggregatedDiscoveryV2), endpoint) => assert_eq!(endpoint, Endpoint::Discovery),
         _ => {}

@@ -56,7 +56,11 @@ async fn crash(test: &str, point: Point, nth: u64) {
     let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.signal(), Some(6), "{point:?} {nth}: the child did not abort at the failpoint: {said}{errors}");
+    assert_eq!(
+        output.status.signal(),
+        Some(6),
+        "{point:?} {nth}: the child did not abort at the failpoint: {said}{errors}"
+    );
     let acknowledged: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("acknowledged ")).collect();
 
     let started = (0..3).map(|index| crate::cluster::Running::start(cluster.config(index)));

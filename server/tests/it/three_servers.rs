@@ -432,7 +432,10 @@ async fn member_with_different_initial_cluster_cannot_join() {
     let mut stranger = cluster.config(2);
     stranger.initial_cluster[0].0 = "other".into();
     let starting = Consensus::start(stranger, Arc::new(Silent));
-    assert!(tokio::time::timeout(Duration::from_millis(1_500), starting).await.is_err(), "the other members must not accept it");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(1_500), starting).await.is_err(),
+        "the other members must not accept it"
+    );
     assert_eq!(cluster.create(1, "two").await.rejection, None);
 }
 

@@ -216,7 +216,9 @@ impl fmt::Display for Op {
             Self::Put { set, element, .. } => {
                 write!(f, "{element} missing or different in set {}", set.name(element.family()))
             }
-            Self::Remove { set, element } => write!(f, "unexpected element {element} in set {}", set.name(element.family())),
+            Self::Remove { set, element } => {
+                write!(f, "unexpected element {element} in set {}", set.name(element.family()))
+            }
             Self::Destroy { name } => write!(f, "unexpected set {name}"),
             Self::Chain { family, table, name, .. } => {
                 write!(f, "chain {name} in {}{} missing or different", table.name(), v(family))
@@ -234,7 +236,9 @@ impl fmt::Display for Op {
             Self::Edit { at, .. } => write!(f, "virtual server {at} has different scheduler settings"),
             Self::Delete { at } => write!(f, "unexpected virtual server {at}"),
             Self::Real { at, address, is_new: true, .. } => write!(f, "real server {address} of {at} missing"),
-            Self::Real { at, address, weight, .. } => write!(f, "weight of real server {address} of {at} is not {weight}"),
+            Self::Real { at, address, weight, .. } => {
+                write!(f, "weight of real server {address} of {at} is not {weight}")
+            }
             Self::Unreal { at, address } => write!(f, "unexpected real server {address} of {at}"),
             Self::Route { net, .. } => write!(f, "local route {net} missing or different"),
             Self::Unroute { net, .. } => write!(f, "unexpected local route {net}"),

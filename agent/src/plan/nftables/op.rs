@@ -243,8 +243,12 @@ impl fmt::Display for Op {
                 write!(f, "chain {name} in {} missing or different", family_name(*family))
             }
             Self::DropChain { family, name } => write!(f, "unexpected chain {name} in {}", family_name(*family)),
-            Self::Pick { family, chain, .. } => write!(f, "verdict map entry for chain {chain} in {} missing", family_name(*family)),
-            Self::Unpick { family, class } => write!(f, "unexpected verdict map entry for class {class} in {}", family_name(*family)),
+            Self::Pick { family, chain, .. } => {
+                write!(f, "verdict map entry for chain {chain} in {} missing", family_name(*family))
+            }
+            Self::Unpick { family, class } => {
+                write!(f, "unexpected verdict map entry for class {class} in {}", family_name(*family))
+            }
             Self::Put { family, set, key, data, replaces } => {
                 let what = if *replaces { "different" } else { "missing" };
                 write!(

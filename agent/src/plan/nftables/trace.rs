@@ -149,7 +149,11 @@ impl<'a> Tracer<'a> {
 
     fn run(&mut self) {
         if let Some((chain, rule)) = self.program.astray {
-            self.journal.step(At { hook: "unknown", chain, rule }, "unknown hook: cannot determine the chain's effect", 1.0);
+            self.journal.step(
+                At { hook: "unknown", chain, rule },
+                "unknown hook: cannot determine the chain's effect",
+                1.0,
+            );
             self.journal.end(End::Unknown, 1.0);
             return;
         }

@@ -60,7 +60,11 @@ fn pod_manifest_is_preserved_and_bound_to_node() {
     let metadata = pod.metadata.clone().unwrap();
     assert_eq!((metadata.name.as_str(), metadata.namespace.as_str()), ("db-n1", "team"));
     let status = pod.status.clone().unwrap();
-    assert_eq!((status.pod_ip.as_str(), status.phase.as_str()), ("10.9.0.1", "Pending"), "only the address is kept from the status");
+    assert_eq!(
+        (status.pod_ip.as_str(), status.phase.as_str()),
+        ("10.9.0.1", "Pending"),
+        "only the address is kept from the status"
+    );
     assert!(pod.extra_json.contains("tty"));
     // A pod with neither an address nor a host port uses the host's network.
     let plain = "apiVersion: v1\nkind: Pod\nmetadata: {name: db}\nspec: {securityContext: {runAsUser: 70}, \

@@ -418,7 +418,10 @@ fn unreadable_source_keeps_pods_during_grace_period() {
     word.take(Err("gone".into()), 9);
     assert_eq!(plan(&word, PATIENCE_MS).ops, []);
     assert_eq!(plan(&word, PATIENCE_MS + 9).ops.len(), 1);
-    assert!(matches!(&plan(&Word::off(), 0).ops[..], [(_, Op::Mark { .. })]), "the pods of a disabled source terminate");
+    assert!(
+        matches!(&plan(&Word::off(), 0).ops[..], [(_, Op::Mark { .. })]),
+        "the pods of a disabled source terminate"
+    );
 }
 
 #[test]
@@ -451,7 +454,11 @@ fn bound_workload_follows_unit_state() {
     let running = bound(&[("web.service", State::Running(None))], Word::default());
     let wanted = &running.pods[&name];
     assert_eq!((wanted.run.as_str(), wanted.user.as_str(), &wanted.state), ("i1", "www", &State::Running(None)));
-    assert_eq!(bound(&[], Word::default()).pods[&name].state, State::Stopped, "a unit that systemd does not list counts as stopped");
+    assert_eq!(
+        bound(&[], Word::default()).pods[&name].state,
+        State::Stopped,
+        "a unit that systemd does not list counts as stopped"
+    );
     for (word, part) in
         [(Word::off(), "--systemd off"), (Word { unreadable: Some((0, "no bus".into())), ..Word::default() }, "no bus")]
     {

@@ -53,6 +53,10 @@ impl<P: Plane> Programmed<P> {
     /// Asserts that the kernel matches the desired state.
     pub fn holds(&self) {
         let ops = P::diff(&self.kernel.observe().unwrap(), &self.desired, Style::Edit);
-        assert!(ops.is_empty(), "the kernel differs from the desired state:\n{}", ops.iter().map(|op| format!("{op}\n")).collect::<String>());
+        assert!(
+            ops.is_empty(),
+            "the kernel differs from the desired state:\n{}",
+            ops.iter().map(|op| format!("{op}\n")).collect::<String>()
+        );
     }
 }

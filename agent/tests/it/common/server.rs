@@ -42,7 +42,10 @@ impl Stream {
     }
 
     pub async fn next(&mut self) -> Kind {
-        tokio::time::timeout(PATIENCE, self.inbound.recv()).await.expect("timed out waiting for a message").expect("the agent closed the stream")
+        tokio::time::timeout(PATIENCE, self.inbound.recv())
+            .await
+            .expect("timed out waiting for a message")
+            .expect("the agent closed the stream")
     }
 
     /// Returns the revision of the next acknowledgement. Buffers pod reports and discards other messages.

@@ -98,7 +98,8 @@ fn member(member: &MemberStatus, foremost: u64) -> Finding {
             "run `systemctl status fairlead-server` on {name}, and check that the other servers can reach its \
                  port 7401"
         );
-        return Finding::wrong(format!("{name} is unreachable from the other servers: {error}"), hint).see(topic::MEMBERS);
+        return Finding::wrong(format!("{name} is unreachable from the other servers: {error}"), hint)
+            .see(topic::MEMBERS);
     }
     let behind = foremost.saturating_sub(*applied_index);
     if behind > BEHIND {
@@ -131,11 +132,16 @@ fn voters(members: &[MemberStatus]) -> Option<Finding> {
     let there = members.iter().filter(|member| member.voter && member.error.is_empty()).count();
     if there * 2 <= all {
         let hint = "restart the missing voters; if they are permanently lost, use `fairlead operator recover`";
-        return Some(Finding::wrong(format!("no quorum: only {there} of {all} voters are reachable"), hint).see(topic::LEADER));
+        return Some(
+            Finding::wrong(format!("no quorum: only {there} of {all} voters are reachable"), hint).see(topic::LEADER),
+        );
     }
     match all {
         1 => Some(Finding::note("the cluster has a single voter and is unavailable whenever it is down")),
-        2 | 4 => Some(Finding::note(format!("{all} voters tolerate no more failures than {} would; use an odd number", all - 1))),
+        2 | 4 => Some(Finding::note(format!(
+            "{all} voters tolerate no more failures than {} would; use an odd number",
+            all - 1
+        ))),
         _ => None,
     }
 }
@@ -174,7 +180,9 @@ fn versions(status: &StatusResponse) -> Option<Finding> {
         let old = status.members.iter().filter(|member| member.error.is_empty() && member.machine_version == least);
         let old: Vec<&str> = old.map(|member| member.name.as_str()).collect();
         let hint = "upgrade them; features of the newer version are rejected until every member supports it";
-        return Some(Finding::warn(format!("members running an older version: {}", old.join(", ")), hint).see(topic::VERSIONS));
+        return Some(
+            Finding::warn(format!("members running an older version: {}", old.join(", ")), hint).see(topic::VERSIONS),
+        );
     }
     Some(Finding::fine(format!("machine version {}", status.machine_version)))
 }
@@ -201,9 +209,15 @@ fn dns(cluster: &Cluster) -> Vec<Finding> {
         match &server.dns {
             None => Finding::note(format!("{name} did not report its DNS address")),
             Some(Ok(serial)) if is_older(*serial, cluster.status.revision) => {
-                let text =
-                    format!("{name} answers from revision {serial}, but the cluster had already reached revision {}", cluster.status.revision);
-                Finding::wrong(text, "check that the server can reach a quorum and that no other DNS server is using its address").see(topic::DNS)
+                let text = format!(
+                    "{name} answers from revision {serial}, but the cluster had already reached revision {}",
+                    cluster.status.revision
+                );
+                Finding::wrong(
+                    text,
+                    "check that the server can reach a quorum and that no other DNS server is using its address",
+                )
+                .see(topic::DNS)
             }
             Some(Ok(serial)) => Finding::fine(format!("{name} answers from revision {serial}")),
             Some(Err(error)) => {
@@ -235,7 +249,9 @@ fn certificates(cluster: &Cluster) -> Vec<Finding> {
                     seen.push(one);
                 }
             }
-            Err(error) => findings.push(Finding::note(format!("failed to list the certificates of {}: {error}", server.name))),
+            Err(error) => {
+                findings.push(Finding::note(format!("failed to list the certificates of {}: {error}", server.name)))
+            }
         }
     }
     let nodes = cluster.status.nodes.iter().filter(|node| node.certificate_ends_s > 0);
@@ -392,7 +408,12 @@ mod tests {
             ),
             (|all| all.status.members[1].leader = false, Level::Wrong, "the cluster has no leader", "7401"),
             (|all| all.status.members[0].applied_index = 3_000, Level::Warn, "n1 is 2000 log entries behind", "disk"),
-            (|all| all.status.members[2].machine_version = 3, Level::Warn, "members running an older version: n3", "upgrade"),
+            (
+                |all| all.status.members[2].machine_version = 3,
+                Level::Warn,
+                "members running an older version: n3",
+                "upgrade",
+            ),
             (|all| all.status.alarms = vec!["a disk".into()], Level::Wrong, "a disk", "automatically"),
             (
                 |all| {
@@ -415,7 +436,12 @@ mod tests {
                 "failed to query n1 from this host: refused",
                 "7400",
             ),
-            (|all| all.servers[0].dns = Some(Ok(69)), Level::Wrong, "revision 69, but the cluster had already reached revision 70", "quorum"),
+            (
+                |all| all.servers[0].dns = Some(Ok(69)),
+                Level::Wrong,
+                "revision 69, but the cluster had already reached revision 70",
+                "quorum",
+            ),
             (
                 |all| all.servers[0].dns = Some(Err("SERVFAIL".into())),
                 Level::Wrong,
@@ -423,7 +449,12 @@ mod tests {
                 "dig",
             ),
             (|all| all.own.as_mut().unwrap().to_s = 900, Level::Wrong, "this client: expired", "user create"),
-            (|all| all.own.as_mut().unwrap().to_s = 3 * DAY_S, Level::Warn, "this client: expires in 2d23h", "user create"),
+            (
+                |all| all.own.as_mut().unwrap().to_s = 3 * DAY_S,
+                Level::Warn,
+                "this client: expires in 2d23h",
+                "user create",
+            ),
             (|all| all.status.nodes[0].certificate_ends_s = 4_600, Level::Warn, "w1: expires in 60m", "their logs"),
             (|all| all.servers[0].certificates.as_mut().unwrap()[0].to_s = 101_000, Level::Fine, "", ""),
             (
@@ -477,7 +508,11 @@ mod tests {
             all.status.members[1].error = "gone".into();
         });
         let texts: Vec<&str> = odd(&found).iter().map(|one| one.text.as_str()).collect();
-        assert!(texts.contains(&"no quorum: only 1 of 3 voters are reachable") && texts.contains(&"the cluster has no leader"), "{texts:?}");
+        assert!(
+            texts.contains(&"no quorum: only 1 of 3 voters are reachable")
+                && texts.contains(&"the cluster has no leader"),
+            "{texts:?}"
+        );
     }
 
     #[test]

@@ -164,7 +164,8 @@ fn kernel(release: &str) -> Finding {
     match (numbers.next(), numbers.next()) {
         (Some(major), Some(minor)) if (major, minor) < TRIED_KERNEL => {
             let text = format!("Linux {release} is older than {}.{}", TRIED_KERNEL.0, TRIED_KERNEL.1);
-            Finding::warn(text, "Fairlead may work but is untested on kernels this old; consider upgrading").see(topic::KERNEL)
+            Finding::warn(text, "Fairlead may work but is untested on kernels this old; consider upgrading")
+                .see(topic::KERNEL)
         }
         (Some(_), Some(_)) => Finding::fine(format!("Linux {release}")),
         _ => Finding::note(format!("unrecognized kernel version {release:?}")),
@@ -172,18 +173,27 @@ fn kernel(release: &str) -> Finding {
 }
 
 /// The capabilities that an agent needs, as (number, name, consequence of lacking it).
-const CAPABILITIES: [(u32, &str, &str); 2] =
-    [(12, "CAP_NET_ADMIN", "the agent cannot write kernel rules"), (13, "CAP_NET_RAW", "the agent cannot use iptables")];
+const CAPABILITIES: [(u32, &str, &str); 2] = [
+    (12, "CAP_NET_ADMIN", "the agent cannot write kernel rules"),
+    (13, "CAP_NET_RAW", "the agent cannot use iptables"),
+];
 
 fn privileges(host: &Host) -> Vec<Finding> {
     let wrong = |text: String, hint: &str| Finding::wrong(text, hint).see(topic::PRIVILEGES);
     if !host.roles.agent {
-        return vec![Finding::fine(if host.root { "running as root" } else { "not running as root; a server needs privileges only to bind port 53" })];
+        return vec![Finding::fine(if host.root {
+            "running as root"
+        } else {
+            "not running as root; a server needs privileges only to bind port 53"
+        })];
     }
     let lacks = CAPABILITIES.iter().filter(|(number, ..)| !has(host.capabilities, *number));
     let mut findings: Vec<Finding> = lacks
         .map(|(_, name, what)| {
-            wrong(format!("{name} is missing: {what}"), "run this check as root, and grant the capability to the agent's container or unit")
+            wrong(
+                format!("{name} is missing: {what}"),
+                "run this check as root, and grant the capability to the agent's container or unit",
+            )
         })
         .collect();
     if findings.is_empty() {
@@ -270,7 +280,9 @@ fn forwarding(host: &Host) -> Finding {
     let value = |name: &str| host.settings.get(name).map(String::as_str);
     match (value(v4), value(v6)) {
         (Some("1"), Some("1")) => Finding::fine("IPv4 and IPv6 forwarding are enabled"),
-        (Some("1"), _) => Finding::fine("IPv4 forwarding is enabled; IPv6 forwarding is not (net.ipv6.conf.all.forwarding = 0)"),
+        (Some("1"), _) => {
+            Finding::fine("IPv4 forwarding is enabled; IPv6 forwarding is not (net.ipv6.conf.all.forwarding = 0)")
+        }
         _ => {
             let pods = "direct traffic to pods that have their own addresses needs: sysctl -w net.ipv4.ip_forward=1";
             let text = "net.ipv4.ip_forward is off: the agent enables forwarding for Service traffic itself";
@@ -300,7 +312,11 @@ fn reverse_path(host: &Host) -> Option<Finding> {
     let strict = names.iter().find(|name| host.settings.get(**name).is_some_and(|value| value == "1"))?;
     let hint = "packets are dropped if the reply would leave through another interface; with asymmetric routing, set it \
          to 2 (loose) or 0";
-    Some(Finding::note(format!("{strict} = 1: strict reverse path filtering is on")).with(vec![hint.to_owned()]).see(topic::REVERSE_PATH))
+    Some(
+        Finding::note(format!("{strict} = 1: strict reverse path filtering is on"))
+            .with(vec![hint.to_owned()])
+            .see(topic::REVERSE_PATH),
+    )
 }
 
 fn bridges(host: &Host) -> Option<Finding> {
@@ -323,12 +339,17 @@ fn conntrack(host: &Host) -> Vec<Finding> {
         let now = number("net.netfilter.nf_conntrack_count").unwrap_or(0);
         let wanted = (host.processors * CONNTRACK_ENTRIES_PER_CPU).max(MIN_CONNTRACK_ENTRIES);
         findings.push(if now.saturating_mul(100) >= most.saturating_mul(FLOWS_FULL) && most > 0 {
-            let text = format!("the conntrack table is nearly full ({now} of {most} entries); new connections are dropped when \
-                 it fills up");
+            let text = format!(
+                "the conntrack table is nearly full ({now} of {most} entries); new connections are dropped when \
+                 it fills up"
+            );
             Finding::wrong(text, format!("sysctl -w net.netfilter.nf_conntrack_max={}", most.max(wanted / 2) * 2))
         } else if most < wanted {
             let text = format!("the conntrack table is limited to {most} entries");
-            Finding::warn(text, format!("run `sysctl -w net.netfilter.nf_conntrack_max={wanted}` to match kube-proxy's default"))
+            Finding::warn(
+                text,
+                format!("run `sysctl -w net.netfilter.nf_conntrack_max={wanted}` to match kube-proxy's default"),
+            )
         } else {
             Finding::fine(format!("the conntrack table has {now} of {most} entries in use"))
         });
@@ -364,8 +385,10 @@ fn port(port: &Port) -> Finding {
         Ok(()) => Finding::fine(format!("{port} is free ({flag})")),
         Err(why) => {
             let number = port.split('/').next().unwrap_or_default();
-            let hint = format!("find the process that uses it with `ss -lntup 'sport = :{number}'`, or choose another port with \
-                 {flag}");
+            let hint = format!(
+                "find the process that uses it with `ss -lntup 'sport = :{number}'`, or choose another port with \
+                 {flag}"
+            );
             Finding::wrong(format!("cannot listen on {port}: {why}"), hint).see(topic::PORTS)
         }
     }
@@ -385,7 +408,8 @@ fn disk(disk: &Disk) -> Vec<Finding> {
     let mib = |bytes: u64| format!("{} MiB", bytes / MIB);
     let room = format!("{folder} has {} free of {}", mib(*left), mib(*all));
     findings.push(if *left < MIN_FREE_BYTES {
-        let hint = "a server rejects writes below --min-free-mib (default 256); free some space or choose another --data-dir";
+        let hint =
+            "a server rejects writes below --min-free-mib (default 256); free some space or choose another --data-dir";
         Finding::wrong(room, hint).see(topic::DISK)
     } else if *left < RECOMMENDED_FREE_BYTES {
         Finding::warn(room, "keep at least 2 GiB free for the log, snapshots and backups").see(topic::DISK)
@@ -398,8 +422,7 @@ fn disk(disk: &Disk) -> Vec<Finding> {
             findings.push(Finding::wrong("the data directory is in memory (tmpfs)", hint).see(topic::DISK));
         }
         "nfs" => {
-            let hint =
-                "RocksDB is slow on network file systems, and unsafe if locks or syncs are not honoured; use \
+            let hint = "RocksDB is slow on network file systems, and unsafe if locks or syncs are not honoured; use \
                      a local disk";
             findings.push(Finding::warn("the data directory is on a network file system", hint).see(topic::DISK));
         }
@@ -416,11 +439,11 @@ fn disk(disk: &Disk) -> Vec<Finding> {
 fn fsync(times: &[u64], error: &str) -> Finding {
     let Some(p99) = p99(times).filter(|_| error.is_empty()) else {
         let hint = "run this check as the user that will run the server, or choose another --data-dir";
-        return Finding::wrong(format!("failed to write and sync a test file in the data directory: {error}"), hint).see(topic::FSYNC);
+        return Finding::wrong(format!("failed to write and sync a test file in the data directory: {error}"), hint)
+            .see(topic::FSYNC);
     };
     let text = format!("a synced write takes {}.{} ms (p99 of {} writes)", p99 / 1_000, p99 % 1_000 / 100, times.len());
-    let hint =
-        "every write waits for an fsync on a majority of the servers; use a dedicated local SSD with \
+    let hint = "every write waits for an fsync on a majority of the servers; use a dedicated local SSD with \
              power-loss protection";
     match p99 {
         FSYNC_BAD_US.. => Finding::wrong(text, hint).see(topic::FSYNC),
@@ -467,7 +490,8 @@ pub fn skew(whose: &str, skew: &Skew) -> Finding {
     let ms = skew.certain_ms();
     let way = if ms > 0 { "ahead of" } else { "behind" };
     let text = format!("{whose} is {}.{} s {way} that of {}", ms.abs() / 1_000, ms.abs() % 1_000 / 100, skew.of);
-    let hint = "run chrony or systemd-timesyncd on both hosts; certificates, tokens and log timestamps depend on the clock";
+    let hint =
+        "run chrony or systemd-timesyncd on both hosts; certificates, tokens and log timestamps depend on the clock";
     match ms.unsigned_abs() {
         30_000.. => Finding::wrong(text, hint).see(topic::CLOCKS),
         1_000.. => Finding::warn(text, hint).see(topic::CLOCKS),
@@ -532,7 +556,10 @@ mod tests {
         let found = findings(|_| {});
         let odd: Vec<_> = found.iter().filter(|one| matches!(one.level, Level::Warn | Level::Wrong)).collect();
         assert!(odd.is_empty(), "{odd:?}");
-        assert!(found.iter().any(|one| one.text.contains("nftables is available (selected by --mode auto)")), "{found:?}");
+        assert!(
+            found.iter().any(|one| one.text.contains("nftables is available (selected by --mode auto)")),
+            "{found:?}"
+        );
         let unprivileged = findings(|host| host.root = false);
         assert!(unprivileged.iter().any(|one| one.text.contains("root is not required")), "{unprivileged:?}");
         let server = findings(|host| host.roles.agent = false);
@@ -657,7 +684,10 @@ mod tests {
         });
         let nftables = found.iter().find(|one| one.text.contains("mode nftables is unavailable")).unwrap();
         assert_eq!(nftables.details, ["numgen: no", "kernel module nft_numgen is neither built in nor loadable"]);
-        assert!(found.iter().any(|one| one.text == "mode iptables is available (selected by --mode auto)"), "{found:?}");
+        assert!(
+            found.iter().any(|one| one.text == "mode iptables is available (selected by --mode auto)"),
+            "{found:?}"
+        );
         let strict = findings(|host| drop(host.settings.insert("net.ipv4.conf.all.rp_filter", "1".into())));
         assert!(strict.iter().any(|one| one.level == Level::Note && one.text.contains("strict")), "{strict:?}");
     }

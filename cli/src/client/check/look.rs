@@ -197,7 +197,12 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, String>
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    Err(said.lines().find(|line| !line.trim().is_empty()).unwrap_or("the command failed without an error message").trim().to_owned())
+    Err(said
+        .lines()
+        .find(|line| !line.trim().is_empty())
+        .unwrap_or("the command failed without an error message")
+        .trim()
+        .to_owned())
 }
 
 fn disk(folder: &Path) -> Disk {

@@ -60,8 +60,10 @@ fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) 
         } else {
             format!("the agent has sent no heartbeat for {silent}")
         };
-        let hint =
-            format!("run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime", node.name);
+        let hint = format!(
+            "run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime",
+            node.name
+        );
         return vec![Finding::wrong(text, hint).see(topic::NODES)];
     };
     let mut findings = vec![Finding::fine(format!("connected to {}, mode {}", node.server, node.mode))];
@@ -76,8 +78,11 @@ fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) 
         let text = format!("the kernel rejected the rules: {}", node.error);
         findings.push(Finding::wrong(text, hint(&node.error)).see(topic::DATA_PLANE));
     } else if node.acknowledged < revision {
-        let text =
-            format!("the node is at revision {}, {} behind the cluster", node.acknowledged, revision.saturating_sub(node.acknowledged));
+        let text = format!(
+            "the node is at revision {}, {} behind the cluster",
+            node.acknowledged,
+            revision.saturating_sub(node.acknowledged)
+        );
         let hint = "the agent is slow or stuck; check its log and the host's load";
         findings.push(Finding::wrong(text, hint).see(topic::NODES));
     } else {
@@ -103,7 +108,10 @@ fn workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
         return Finding::fine(format!("workloads: {found}{stopped}"));
     }
     let details = named(&report.problems, report.problem_count.into());
-    let hint = format!("fix or remove the invalid definitions on {}; the last valid versions stay in service until then", node.name);
+    let hint = format!(
+        "fix or remove the invalid definitions on {}; the last valid versions stay in service until then",
+        node.name
+    );
     let text = format!("workloads: {} problem(s)", report.problem_count);
     Finding::wrong(text, hint).with(details).see(topic::WORKLOADS)
 }
@@ -137,9 +145,14 @@ fn drift(node: &NodeProgress, kernel: &NodeDataplane) -> Finding {
             let text = format!("failed to compare the kernel rules with the desired state: {}", answer.error);
             Finding::wrong(text, hint(&answer.error)).see(topic::DATA_PLANE)
         }
-        None if !answer.error.is_empty() => Finding::note("the kernel rules could not be compared with the desired state"),
-        None => Finding::unexamined("the agent is too old to compare the kernel rules with the desired state", "upgrade the node's agent")
-            .see(topic::DRIFT),
+        None if !answer.error.is_empty() => {
+            Finding::note("the kernel rules could not be compared with the desired state")
+        }
+        None => Finding::unexamined(
+            "the agent is too old to compare the kernel rules with the desired state",
+            "upgrade the node's agent",
+        )
+        .see(topic::DRIFT),
     }
 }
 

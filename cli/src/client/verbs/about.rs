@@ -58,8 +58,9 @@ pub fn api_resources(args: &ApiResourcesArgs) -> Result<(), Failure> {
 }
 
 fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
-    let matching =
-        ALL.into_iter().filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
+    let matching = ALL
+        .into_iter()
+        .filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
     let wide = match args.output.as_deref() {
         None | Some("") => false,
         Some("wide") => true,

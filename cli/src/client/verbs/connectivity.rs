@@ -71,7 +71,12 @@ async fn test(global: &Global, args: &TestArgs) -> Result<Matrix, Failure> {
     let query = ReachQuery {
         services: Vec::new(),
         nodes: live.map(|node| node.name.clone()).collect(),
-        dns: status.members.iter().map(|member| member.dns_address.clone()).filter(|address| !address.is_empty()).collect(),
+        dns: status
+            .members
+            .iter()
+            .map(|member| member.dns_address.clone())
+            .filter(|address| !address.is_empty())
+            .collect(),
         domain: status.cluster_domain.clone(),
         // Filled in by the server.
         headless: Vec::new(),

@@ -42,10 +42,9 @@ pub enum ConfigVerb {
 /// # Errors
 /// Fails if no configuration file is specified, the file cannot be read or written, or the context does not exist.
 pub fn run(global: &Global, verb: ConfigVerb) -> Result<(), Failure> {
-    let path = global
-        .config
-        .as_deref()
-        .ok_or_else(|| Failure::local("no client configuration specified; pass --config FILE or set FAIRLEAD_CONFIG"))?;
+    let path = global.config.as_deref().ok_or_else(|| {
+        Failure::local("no client configuration specified; pass --config FILE or set FAIRLEAD_CONFIG")
+    })?;
     match verb {
         ConfigVerb::CurrentContext => {
             let file = config::read(path)?;

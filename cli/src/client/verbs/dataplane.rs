@@ -85,8 +85,9 @@ async fn diff(global: &Global, args: DiffArgs) -> Result<(), Failure> {
         .nodes
         .iter()
         .filter(|node| node.answer.as_ref().is_some_and(|answer| answer.diff.is_none() && answer.error.is_empty()));
-    troubles
-        .extend(old.map(|node| Failure::local(format!("the agent on node {} is too old to compare kernel rules; upgrade it", node.node))));
+    troubles.extend(old.map(|node| {
+        Failure::local(format!("the agent on node {} is too old to compare kernel rules; upgrade it", node.node))
+    }));
     let drifted = response.nodes.iter().any(|node| count(node) > 0);
     if drifted && troubles.is_empty() { Err(Failure::Silent) } else { Failure::all(troubles) }
 }

@@ -36,7 +36,9 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
     bundle.insert("at".into(), now.strftime("%FT%TZ").to_string().into());
     let asked = servers.diagnose().await;
     if let Some((_, Err(why))) = asked.first().filter(|_| asked.iter().all(|(_, answer)| answer.is_err())) {
-        return Err(Failure::Connection(format!("Unable to collect diagnostics from any server, so no bundle was written: {why}")));
+        return Err(Failure::Connection(format!(
+            "Unable to collect diagnostics from any server, so no bundle was written: {why}"
+        )));
     }
     let servers_said: Vec<Value> = asked.into_iter().map(|(address, answer)| server(&address, answer)).collect();
     bundle.insert("servers".into(), servers_said.into());
@@ -60,7 +62,8 @@ pub async fn run(global: &Global, args: &DebugArgs) -> Result<(), Failure> {
         to.write_all(text.as_bytes())?;
         to.sync_all()
     };
-    written().map_err(|error: std::io::Error| Failure::local(format!("failed to write {}: {error}", file.display())))?;
+    written()
+        .map_err(|error: std::io::Error| Failure::local(format!("failed to write {}: {error}", file.display())))?;
     print(&format!(
         "wrote {}; it contains names and addresses but no keys, tokens or object contents. Review it before \
              sharing.\n",

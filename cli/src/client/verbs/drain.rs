@@ -55,11 +55,18 @@ pub async fn run(global: &Global, args: &DrainArgs) -> Result<(), Failure> {
         match resource.kind {
             Kind::Pod => pods.push(name.as_str()),
             Kind::Node => nodes.push(name.as_str()),
-            _ => return Err(Failure::local(format!("cannot drain {}: only pods and nodes can be drained", resource.plural))),
+            _ => {
+                return Err(Failure::local(format!(
+                    "cannot drain {}: only pods and nodes can be drained",
+                    resource.plural
+                )));
+            }
         }
     }
     if args.undo && !pods.is_empty() {
-        return Err(Failure::local("--undo applies only to nodes; a pod that is marked for deletion cannot be restored"));
+        return Err(Failure::local(
+            "--undo applies only to nodes; a pod that is marked for deletion cannot be restored",
+        ));
     }
     let drain = Drain { session: &global.session()?, grace: args.grace };
     if args.undo { drain.undo(&nodes, args.timeout).await } else { drain.run((&pods, &nodes), args.timeout).await }
@@ -183,8 +190,11 @@ impl Drain<'_> {
                 let pods = record.map(|record| used(service, record, drained)).unwrap_or_default();
                 if !pods.is_empty() {
                     let elsewhere = record.is_some_and(|record| record.endpoints.iter().any(|one| one.ready));
-                    let place =
-                        if elsewhere && is_local(service) { " on the same node (its traffic policy is Local)" } else { "" };
+                    let place = if elsewhere && is_local(service) {
+                        " on the same node (its traffic policy is Local)"
+                    } else {
+                        ""
+                    };
                     found.push(Failure::local(format!(
                         "service {namespace}/{name} has no other ready endpoint{place}: new connections still \
                              go to {} until the grace period ends",
@@ -261,7 +271,11 @@ mod tests {
         assert_eq!(still("Cluster", &[silent]), [""; 0], "an endpoint that is not serving gets no traffic");
         assert_eq!(still("Local", &[gone.clone(), endpoint("b", "n2", true)]), ["pod a"]);
         assert_eq!(still("Local", &[gone, endpoint("b", "n1", true)]), [""; 0]);
-        assert_eq!(still("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]), ["pod a"], "published as ready");
+        assert_eq!(
+            still("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]),
+            ["pod a"],
+            "published as ready"
+        );
         assert_eq!(still("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "pod c was not drained");
     }
 

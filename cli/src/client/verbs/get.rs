@@ -93,7 +93,9 @@ pub async fn run(global: &Global, args: &GetArgs) -> Result<(), Failure> {
         return Err(Failure::local("a resource cannot be retrieved by name across all namespaces"));
     }
     if args.revision.is_some() && (targets.named.is_empty() || args.watch || args.watch_only) {
-        return Err(Failure::local("--revision requires an object name and cannot be combined with --watch or --watch-only"));
+        return Err(Failure::local(
+            "--revision requires an object name and cannot be combined with --watch or --watch-only",
+        ));
     }
     let mut session = global.session()?;
     if args.stale {

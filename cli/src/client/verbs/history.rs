@@ -74,7 +74,8 @@ pub struct RollbackArgs {
 fn range(text: &str) -> Result<(u64, u64), String> {
     let (from, to) = text.split_once("..").unwrap_or((text, ""));
     let number = |text: &str| text.parse::<u64>().ok().filter(|number| *number > 0);
-    let from = number(from).ok_or_else(|| format!("invalid revision range {text:?}; expected A or A..B, such as 7..9"))?;
+    let from =
+        number(from).ok_or_else(|| format!("invalid revision range {text:?}; expected A or A..B, such as 7..9"))?;
     let to = if to.is_empty() { Some(0) } else { number(to) };
     Ok((from, to.ok_or_else(|| format!("invalid revision range {text:?}; expected A or A..B, such as 7..9"))?))
 }

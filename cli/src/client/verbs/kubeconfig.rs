@@ -52,7 +52,8 @@ fn checked(url: &str, target: &Target) -> Result<Value, Failure> {
 }
 
 fn url(target: &Target) -> Result<String, Failure> {
-    let server = target.servers.first().ok_or_else(|| Failure::local("no server is configured; pass --url or --server"))?;
+    let server =
+        target.servers.first().ok_or_else(|| Failure::local("no server is configured; pass --url or --server"))?;
     let host = server.rsplit_once(':').map_or(server.as_str(), |(host, _)| host);
     let scheme = if target.credentials.is_some() { "https" } else { "http" };
     Ok(format!("{scheme}://{host}:{PORT}"))

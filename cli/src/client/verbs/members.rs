@@ -101,7 +101,9 @@ pub async fn member(global: &Global, verb: MemberVerb) -> Result<(), Failure> {
             }
             // The name goes unquoted into the shell command printed below.
             if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
-                return Err(Failure::local(format!("invalid member name {name:?}: use only letters, digits, '-', '_' and '.'")));
+                return Err(Failure::local(format!(
+                    "invalid member name {name:?}: use only letters, digits, '-', '_' and '.'"
+                )));
             }
             let known = status.members.iter().find(|member| member.leader).or(status.members.first());
             let server = known.map(|member| member.grpc_address.clone()).unwrap_or_default();

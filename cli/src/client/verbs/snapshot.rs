@@ -78,7 +78,9 @@ pub async fn run(global: &Global, verb: SnapshotVerb) -> Result<(), Failure> {
             match output.as_deref() {
                 None => print(&described(&contents)),
                 Some("json") => print(&format!("{:#}\n", as_json(&contents))),
-                Some(other) => Err(Failure::local(format!("unsupported output format {other:?}; only json is supported"))),
+                Some(other) => {
+                    Err(Failure::local(format!("unsupported output format {other:?}; only json is supported")))
+                }
             }
         }
         SnapshotVerb::Restore(args) => restore(&args).await,

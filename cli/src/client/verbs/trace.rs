@@ -58,7 +58,11 @@ pub async fn run(global: &Global, args: &TraceArgs) -> Result<(), Failure> {
     let session = global.session()?;
     let (sources, home) = source(&session, &args.from).await?;
     let (destinations, port) = destination(&session, &to).await?;
-    let node = args.node.clone().or(home).ok_or_else(|| Failure::local("cannot determine which node to trace on; pass --node NAME"))?;
+    let node = args
+        .node
+        .clone()
+        .or(home)
+        .ok_or_else(|| Failure::local("cannot determine which node to trace on; pass --node NAME"))?;
     let (source, destination) = pair(&sources, &destinations)
         .ok_or_else(|| Failure::local(format!("{} and {} have no IP family in common", args.from, to.host)))?;
     let query = TraceQuery {
@@ -95,7 +99,11 @@ async fn ask(session: &Session, node: String, query: TraceQuery) -> Result<Told,
 
 impl To {
     fn parse(text: &str) -> Result<Self, Failure> {
-        let wrong = || Failure::local(format!("invalid destination {text:?}: expected DST:PORT or DST:PORT/PROTO, such as default/web:80/tcp"));
+        let wrong = || {
+            Failure::local(format!(
+                "invalid destination {text:?}: expected DST:PORT or DST:PORT/PROTO, such as default/web:80/tcp"
+            ))
+        };
         let (rest, protocol) = match text.rsplit_once('/') {
             Some((rest, last)) if !last.contains(':') => {
                 let known = ["TCP", "UDP", "SCTP"].into_iter().find(|known| known.eq_ignore_ascii_case(last));
@@ -145,7 +153,8 @@ async fn source(session: &Session, from: &str) -> Result<(Vec<IpAddr>, Option<St
 async fn destination(session: &Session, to: &To) -> Result<(Vec<IpAddr>, u16), Failure> {
     let number = to.port.parse::<u16>().ok().filter(|port| *port != 0);
     if let Ok(address) = to.host.parse() {
-        let port = number.ok_or_else(|| Failure::local(format!("{:?} is not a port number from 1 to 65535", to.port)))?;
+        let port =
+            number.ok_or_else(|| Failure::local(format!("{:?} is not a port number from 1 to 65535", to.port)))?;
         return Ok((vec![address], port));
     }
     let (namespace, name) = to.host.split_once('/').unwrap_or((session.namespace.as_str(), &to.host));
@@ -196,7 +205,9 @@ fn text(told: &Told) -> String {
         ("", _) => text.push_str("No Service has this address.\n"),
         (service, Some((own, endpoints))) => text
             .push_str(&format!("Service {service} is at revision {own}; its endpoints are at revision {endpoints}.\n")),
-        (service, None) => text.push_str(&format!("Service {service} matched, but it or its endpoints could not be read from the servers.\n")),
+        (service, None) => text.push_str(&format!(
+            "Service {service} matched, but it or its endpoints could not be read from the servers.\n"
+        )),
     }
     if !answer.error.is_empty() {
         text.push_str(&format!("The kernel rejected the latest rules: {}\n", answer.error));
@@ -204,7 +215,10 @@ fn text(told: &Told) -> String {
     let none = Traced::default();
     let kernel = trace.kernel.as_ref().unwrap_or(&none);
     if agree(trace) {
-        text.push_str(&format!("\nPath through the kernel rules, which matches the desired state at revision {}:\n", trace.revision));
+        text.push_str(&format!(
+            "\nPath through the kernel rules, which matches the desired state at revision {}:\n",
+            trace.revision
+        ));
         way(kernel, &to, &mut text);
     } else {
         text.push_str(&format!("\nDesired path at revision {}:\n", trace.revision));

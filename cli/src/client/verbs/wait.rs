@@ -307,7 +307,12 @@ mod tests {
 
     fn pod() -> Object {
         let ready = StatusCondition { r#type: "Ready".into(), status: "True".into(), ..StatusCondition::default() };
-        let late = StatusCondition { r#type: "Late".into(), status: "True".into(), observed_generation: 1, ..StatusCondition::default() };
+        let late = StatusCondition {
+            r#type: "Late".into(),
+            status: "True".into(),
+            observed_generation: 1,
+            ..StatusCondition::default()
+        };
         let status = PodStatus { phase: "Running".into(), conditions: vec![ready, late], ..PodStatus::default() };
         let metadata = ObjectMeta { name: "p".into(), generation: 2, ..ObjectMeta::default() };
         Object::from(Pod { metadata: Some(metadata), status: Some(status), ..Pod::default() })

@@ -80,7 +80,9 @@ impl<'a> Watch<'a> {
                 }
             }
             if self.initial {
-                return Err(Failure::Connection("The watch was interrupted during the initial list; try again".to_owned()));
+                return Err(Failure::Connection(
+                    "The watch was interrupted during the initial list; try again".to_owned(),
+                ));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -25,7 +25,10 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut findings: Vec<Finding> =
         failing.iter().take(NAMED).map(|(node, one)| with_fix(finding(&node.name, one))).collect();
     if failing.len() > NAMED {
-        findings.push(Finding::wrong(format!("{} more host condition(s) are failing", failing.len() - NAMED), "fairlead check"));
+        findings.push(Finding::wrong(
+            format!("{} more host condition(s) are failing", failing.len() - NAMED),
+            "fairlead check",
+        ));
     }
     if !unexamined.is_empty() {
         let text = format!("the host network was not fully examined on {}", names(&unexamined));

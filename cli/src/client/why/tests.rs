@@ -264,7 +264,11 @@ fn notes_are_not_failures() {
     assert!(texts(&alias).contains("is a DNS alias for db.example.com"), "{}", texts(&alias));
     assert_eq!(why(&alias).next, "fairlead describe service web -n default");
     let headless = with_spec(json!({"clusterIP": "None", "clusterIPs": ["None"]}));
-    assert!(texts(&headless).contains("DNS: web.default.svc.cluster.test resolves to 10.244.0.1"), "{}", texts(&headless));
+    assert!(
+        texts(&headless).contains("DNS: web.default.svc.cluster.test resolves to 10.244.0.1"),
+        "{}",
+        texts(&headless)
+    );
 }
 
 #[test]

@@ -63,7 +63,8 @@ pub async fn events(client: &Client, found: &mut Found) {
     // Use the same field selector as `kubectl describe`.
     let of = format!("involvedObject.name=a,involvedObject.kind=Service,involvedObject.uid={}", web.uid().unwrap());
     let listed = events.list(&ListParams::default().fields(&of)).await.unwrap();
-    let own = listed.iter().find(|event| event.reason.as_deref() == Some("Tried")).expect("the client's event is listed");
+    let own =
+        listed.iter().find(|event| event.reason.as_deref() == Some("Tried")).expect("the client's event is listed");
     assert_eq!((own.message.as_deref(), own.count), (Some("tried once"), Some(1)));
     let again = json!({"count": 2, "lastTimestamp": "2027-01-15T08:01:00Z"});
     let again = events.patch("a.17", &PatchParams::default(), &Patch::Strategic(again)).await.unwrap();
@@ -71,7 +72,8 @@ pub async fn events(client: &Client, found: &mut Found) {
     events.delete("a.17", &DeleteParams::default()).await.unwrap();
     assert_eq!(events.get_opt("a.17").await.unwrap(), None);
     found.works("events");
-    let servers = listed.iter().find(|event| event.reason.as_deref() == Some("Created")).expect("the server's event is listed");
+    let servers =
+        listed.iter().find(|event| event.reason.as_deref() == Some("Created")).expect("the server's event is listed");
     let source = servers.source.as_ref().and_then(|source| source.component.as_deref());
     assert_eq!(source, Some("fairlead-server"));
     found.differs("events", "what was created has an event that says so.");

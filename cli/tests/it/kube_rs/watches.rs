@@ -111,7 +111,10 @@ pub async fn stores(client: &Client, cluster: &mut Cluster, found: &mut Found) {
     let streamed = Follower::start(api.clone(), config.clone().streaming_lists());
     let both = [&paged, &streamed];
     for follower in both {
-        until("the initial sync completes", || async { follower.told(0).contains(&"InitDone".to_owned()).then_some(()) }).await;
+        until("the initial sync completes", || async {
+            follower.told(0).contains(&"InitDone".to_owned()).then_some(())
+        })
+        .await;
         let told = follower.told(0);
         let first = told.iter().filter(|said| said.starts_with("InitApply")).count();
         assert_eq!((told[0].as_str(), first), ("Init", 5), "{told:?}");
@@ -156,7 +159,8 @@ async fn relisted(api: &Api<Service>, cluster: &mut Cluster, followers: &[&Follo
     let marks: Vec<_> = followers.iter().map(|follower| follower.told(0).len()).collect();
     cluster.restore(&backup);
     for (follower, mark) in followers.iter().zip(marks) {
-        until("the reflector relists", || async { follower.told(mark).contains(&"InitDone".to_owned()).then_some(()) }).await;
+        until("the reflector relists", || async { follower.told(mark).contains(&"InitDone".to_owned()).then_some(()) })
+            .await;
         let told = follower.told(mark);
         assert!(told.contains(&"410 Expired".to_owned()), "{told:?}");
     }
@@ -227,10 +231,12 @@ pub async fn slices(client: &Client, found: &mut Found) {
     let start_time = || async { pods.get("shop-2").await.ok()?.status?.start_time };
     until("the agent reports the pod", start_time).await;
     // A pod that is not ready gets no traffic but stays in the slice.
-    let ready = |status: &str| Patch::Strategic(json!({"status": {"conditions": [{"type": "Ready", "status": status}]}}));
+    let ready =
+        |status: &str| Patch::Strategic(json!({"status": {"conditions": [{"type": "Ready", "status": status}]}}));
     pods.patch_status("shop-2", &PatchParams::default(), &ready("False")).await.unwrap();
     expect_backends("one ready pod", json!({"shop:http": ["10.1.0.1:8080"], "shop:metrics": ["10.1.0.1:9090"]})).await;
-    let endpoint_count: usize = followed.store.state().iter().map(|slice| slice.endpoints.iter().flatten().count()).sum();
+    let endpoint_count: usize =
+        followed.store.state().iter().map(|slice| slice.endpoints.iter().flatten().count()).sum();
     assert_eq!(endpoint_count, 2);
     pods.patch_status("shop-2", &PatchParams::default(), &ready("True")).await.unwrap();
     expect_backends("both pods ready again", json!({"shop:http": both(8080), "shop:metrics": both(9090)})).await;
@@ -241,7 +247,10 @@ pub async fn slices(client: &Client, found: &mut Found) {
     expect_backends("one pod", json!({"shop:http": ["10.1.0.2:8081"], "shop:metrics": ["10.1.0.2:9090"]})).await;
     services.delete("shop", &DeleteParams::default()).await.unwrap();
     let belongs_to_shop = |slice: &EndpointSlice| slice.labels()["kubernetes.io/service-name"] == "shop";
-    until("the Service's slices are deleted", || async { followed.store.find(belongs_to_shop).is_none().then_some(()) }).await;
+    until("the Service's slices are deleted", || async {
+        followed.store.find(belongs_to_shop).is_none().then_some(())
+    })
+    .await;
     let events = followed.told(0);
     assert!(!events.iter().any(|said| said.contains("bare")), "{events:?}");
     services.delete("bare", &DeleteParams::default()).await.unwrap();

@@ -108,7 +108,10 @@ fn torn_file_keeps_synced_content_and_prefix_of_writes() {
             None => panic!("seed {seed}: no prefix of {changes:?}"),
         }
     }
-    assert!(cut > 20 && none > 5 && all > 5, "too little variety: {cut} kept a partial write, {none} kept nothing, {all} kept everything");
+    assert!(
+        cut > 20 && none > 5 && all > 5,
+        "too little variety: {cut} kept a partial write, {none} kept nothing, {all} kept everything"
+    );
 }
 
 /// Returns how many complete changes, and how many bytes of the next one, turn `durable` into `actual`.

@@ -104,7 +104,8 @@ impl Entry {
         let time = match text("time")?.as_str() {
             "" => None,
             time => {
-                let time: Timestamp = time.parse().map_err(|_| format!("{time:?} is not a valid RFC 3339 timestamp"))?;
+                let time: Timestamp =
+                    time.parse().map_err(|_| format!("{time:?} is not a valid RFC 3339 timestamp"))?;
                 Some(time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
             }
         };

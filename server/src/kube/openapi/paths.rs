@@ -64,25 +64,32 @@ pub(super) const PATCHES: &[&str] = &[
     "application/strategic-merge-patch+json",
 ];
 
-const DRY_RUN: Parameter =
-    ("dryRun", "string", "Set to All to validate the request without saving any changes.");
-const FIELD_MANAGER: Parameter = ("fieldManager", "string", "Name of the manager that owns the fields set by this request.");
+const DRY_RUN: Parameter = ("dryRun", "string", "Set to All to validate the request without saving any changes.");
+const FIELD_MANAGER: Parameter =
+    ("fieldManager", "string", "Name of the manager that owns the fields set by this request.");
 const FIELD_VALIDATION: Parameter =
     ("fieldValidation", "string", "How to handle unknown and duplicate fields: Ignore, Warn or Strict.");
-const FORCE: Parameter = ("force", "boolean", "Take ownership of fields that other managers own. Only valid for apply patches.");
-const GRACE: Parameter = ("gracePeriodSeconds", "integer", "Seconds to wait before deleting the object. 0 deletes it immediately.");
+const FORCE: Parameter =
+    ("force", "boolean", "Take ownership of fields that other managers own. Only valid for apply patches.");
+const GRACE: Parameter =
+    ("gracePeriodSeconds", "integer", "Seconds to wait before deleting the object. 0 deletes it immediately.");
 const ORPHAN: Parameter =
     ("orphanDependents", "boolean", "Deprecated: use propagationPolicy. If true, dependent objects are not deleted.");
 const PROPAGATION: Parameter =
     ("propagationPolicy", "string", "How dependent objects are deleted: Orphan, Background or Foreground.");
-const LABELS: Parameter = ("labelSelector", "string", "Restricts the request to objects that match this label selector.");
-const FIELDS: Parameter = ("fieldSelector", "string", "Restricts the request to objects that match this field selector.");
-const LIMIT: Parameter = ("limit", "integer", "Maximum number of objects per response. Use continue to fetch the rest.");
-const CONTINUE: Parameter = ("continue", "string", "Continue token from a previous list response, used to fetch the next page.");
+const LABELS: Parameter =
+    ("labelSelector", "string", "Restricts the request to objects that match this label selector.");
+const FIELDS: Parameter =
+    ("fieldSelector", "string", "Restricts the request to objects that match this field selector.");
+const LIMIT: Parameter =
+    ("limit", "integer", "Maximum number of objects per response. Use continue to fetch the rest.");
+const CONTINUE: Parameter =
+    ("continue", "string", "Continue token from a previous list response, used to fetch the next page.");
 const VERSION: Parameter = ("resourceVersion", "string", "Resource version to read at, or to start watching from.");
 const VERSION_MATCH: Parameter =
     ("resourceVersionMatch", "string", "How resourceVersion is matched: NotOlderThan or Exact.");
-const TIMEOUT: Parameter = ("timeoutSeconds", "integer", "Timeout of the list or watch in seconds, regardless of activity.");
+const TIMEOUT: Parameter =
+    ("timeoutSeconds", "integer", "Timeout of the list or watch in seconds, regardless of activity.");
 const INITIAL: Parameter =
     ("sendInitialEvents", "boolean", "If true, a watch starts with an event for each existing object.");
 const BOOKMARKS: Parameter = ("allowWatchBookmarks", "boolean", "If true, a watch may send BOOKMARK events.");

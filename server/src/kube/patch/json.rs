@@ -170,7 +170,10 @@ impl Run {
                 let value = find(&self.root, &from).ok_or_else(|| missing(&from))?;
                 self.copied = self.copied.saturating_add(bytes(value));
                 if self.copied > MAX_COPIED {
-                    return Err(format!("copy operations add {} bytes, which exceeds the limit of {MAX_COPIED}", self.copied));
+                    return Err(format!(
+                        "copy operations add {} bytes, which exceeds the limit of {MAX_COPIED}",
+                        self.copied
+                    ));
                 }
                 let value = value.clone();
                 self.add(&path, value)
@@ -250,14 +253,19 @@ impl Run {
             (None, Some((_, above))) if find(&self.root, above).is_some_and(Value::is_object) => &Value::Null,
             _ => return Err(missing(path)),
         };
-        if same(found, value) { Ok(()) } else { Err(format!("test failed: found {}, expected {}", text::of(found), text::of(value))) }
+        if same(found, value) {
+            Ok(())
+        } else {
+            Err(format!("test failed: found {}, expected {}", text::of(found), text::of(value)))
+        }
     }
 }
 
 /// Resolves `token` to the index at which `add` inserts: before an existing item, or at the end.
 fn place_of(step: &str, items: &[Value]) -> Result<usize, String> {
     let at = if step == "-" { Some(items.len()) } else { number(step, items.len() + 1) };
-    at.filter(|at| *at <= items.len()).ok_or_else(|| format!("{step:?} is not a valid index for a list of length {}", items.len()))
+    at.filter(|at| *at <= items.len())
+        .ok_or_else(|| format!("{step:?} is not a valid index for a list of length {}", items.len()))
 }
 
 /// Returns the length in bytes of a value's JSON encoding.

@@ -126,7 +126,10 @@ pub fn apply(kind: Type, live: &Value, patch: &Value, place: Option<Place<'_>>) 
     };
     match patched {
         Value::Object(_) => Ok(patched),
-        other => Err(Refused::rejected(format!("the patch makes the object a JSON {}; it must remain an object", text::kind(&other)))),
+        other => Err(Refused::rejected(format!(
+            "the patch makes the object a JSON {}; it must remain an object",
+            text::kind(&other)
+        ))),
     }
 }
 

@@ -222,7 +222,8 @@ fn decodes_quantities_maps_bytes_and_embedded_json() {
     let expected = json!({"metadata": {"managedFields": [{"manager": "kubectl", "fieldsV1": {"f:spec": {}}}]}});
     assert_eq!(decoded("v1", "Node", &[managed(r#"{"f:spec":{}}"#)]), expected);
     assert!(
-        refused(&body("v1", "Node", &[managed("{")])).starts_with("in ManagedFieldsEntry.fieldsV1: invalid embedded JSON")
+        refused(&body("v1", "Node", &[managed("{")]))
+            .starts_with("in ManagedFieldsEntry.fieldsV1: invalid embedded JSON")
     );
     assert!(refused(&body("v1", "Node", &[managed(&"[".repeat(5000))])).contains("recursion limit"));
 

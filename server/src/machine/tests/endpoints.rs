@@ -273,7 +273,10 @@ fn manual_endpoints_lifecycle() {
     let mut first = record("db", &["10.9.0.1"]);
     first.derived = true;
     world.create(first);
-    assert!(!world.get(Kind::Endpoints, "db").unwrap().as_endpoints().unwrap().derived, "clients cannot set the derived flag");
+    assert!(
+        !world.get(Kind::Endpoints, "db").unwrap().as_endpoints().unwrap().derived,
+        "clients cannot set the derived flag"
+    );
     world.create(service_with("db", |spec| spec.selector.clear()));
     assert_eq!(world.endpoints("db"), ["10.9.0.1:"]);
     world.update(record("db", &["10.9.0.2"]));

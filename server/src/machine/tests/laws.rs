@@ -154,7 +154,11 @@ fn endpoints(state: &State) {
         let from_slices: Vec<_> = given.iter().flat_map(|slice| slices::endpoints(slice)).collect();
         let own = slices::own(record).count();
         assert_eq!(record.endpoints[own..], from_slices, "{}: endpoints from slices must come last", metadata.name);
-        assert!(!record.from_slices || (own == 0 && !given.is_empty()), "{}: from_slices requires slices and no own endpoints", metadata.name);
+        assert!(
+            !record.from_slices || (own == 0 && !given.is_empty()),
+            "{}: from_slices requires slices and no own endpoints",
+            metadata.name
+        );
     }
     for (slice, service) in all_slices().filter_map(|slice| Some((slice, slices::service_of(slice)?))) {
         let namespace = &slice.metadata.as_ref().unwrap().namespace;
@@ -194,7 +198,10 @@ fn networks(state: &State) {
         assert_eq!(blocked, [false, false], "a pod cannot be in conflict over an address that it does not claim");
     }
     for (address, by_node) in claims {
-        assert!(by_node.values().all(|blocked| blocked.len() == 1), "{address}: pods on one node must have the same conflict status");
+        assert!(
+            by_node.values().all(|blocked| blocked.len() == 1),
+            "{address}: pods on one node must have the same conflict status"
+        );
         let serving = by_node.values().filter(|blocked| blocked.contains(&false)).count();
         assert_eq!(serving, 1, "{address} belongs to one node");
     }

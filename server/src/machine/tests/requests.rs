@@ -78,7 +78,11 @@ fn retry_from_evicted_session_has_unknown_outcome() {
     assert_eq!(snapshot.state.session_count(), CLIENTS);
     assert_eq!(snapshot.state.session("old"), None);
     let retry = |snapshot: &Snapshot, sequence, since| code(&snapshot.clone().apply(entry("old", sequence, since)));
-    assert_eq!(retry(&snapshot, 2, 0), Some(Code::UnknownOutcome), "a sequence number above 1 implies an earlier session");
+    assert_eq!(
+        retry(&snapshot, 2, 0),
+        Some(Code::UnknownOutcome),
+        "a sequence number above 1 implies an earlier session"
+    );
     assert_eq!(retry(&snapshot, 1, seen), Some(Code::UnknownOutcome), "the client started before the dedupe floor");
     let later = snapshot.state.dedupe_floor + 1;
     assert_eq!(retry(&snapshot, 1, later), None, "a client that started after the dedupe floor is new");

@@ -73,7 +73,11 @@ fn slice_can_precede_and_outlive_its_service() {
     let mut again = plain("db");
     again.metadata.as_mut().unwrap().uid = "uid-again".into();
     world.create(again);
-    assert_ne!(record(&world, "db").unwrap().metadata.unwrap().uid, uid, "a recreated Service gets Endpoints with a new UID");
+    assert_ne!(
+        record(&world, "db").unwrap().metadata.unwrap().uid,
+        uid,
+        "a recreated Service gets Endpoints with a new UID"
+    );
 }
 
 #[test]

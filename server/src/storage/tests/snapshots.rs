@@ -142,7 +142,10 @@ async fn discards_corrupt_or_incomplete_transfers() {
     drop(incoming);
     let meta = SnapshotMeta { last_log_id: Some(id(3)), ..SnapshotMeta::default() };
     let other = received(&built, &mut node).await;
-    assert!(node.get().machine.install_snapshot(&meta, other.snapshot).await.is_err(), "mismatched metadata should be rejected");
+    assert!(
+        node.get().machine.install_snapshot(&meta, other.snapshot).await.is_err(),
+        "mismatched metadata should be rejected"
+    );
     assert_eq!(std::fs::read_dir(node.close().join("snapshot")).unwrap().count(), 0);
 }
 

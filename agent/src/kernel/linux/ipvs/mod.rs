@@ -424,7 +424,9 @@ fn missing_scheduler(op: &Op, error: io::Error) -> io::Error {
 fn unusable(error: io::Error) -> KernelError {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::ENOENT | Errno::EPROTONOSUPPORT) => KernelError::Lacks("IPVS (module ip_vs)"),
-        Some(Errno::EPERM | Errno::EACCES) => KernelError::Lacks("the capability CAP_NET_ADMIN, which is required to configure IPVS"),
+        Some(Errno::EPERM | Errno::EACCES) => {
+            KernelError::Lacks("the capability CAP_NET_ADMIN, which is required to configure IPVS")
+        }
         _ => KernelError::Netlink { what: "opening sockets".to_owned(), source: error },
     }
 }

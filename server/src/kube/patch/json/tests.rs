@@ -153,7 +153,10 @@ fn test_op_compares_by_value() {
         let result = patched(&live, &json!([{"op": "test", "path": path, "value": value}]));
         assert_eq!(result.is_ok(), holds, "{path} {value}");
     }
-    assert_eq!(cause(&live, &json!([{"op": "test", "path": "/n", "value": 81}])), "operation 0: test failed: found 80, expected 81");
+    assert_eq!(
+        cause(&live, &json!([{"op": "test", "path": "/n", "value": 81}])),
+        "operation 0: test failed: found 80, expected 81"
+    );
 }
 
 #[test]
