@@ -1,9 +1,9 @@
 //! Functions of release 0.1.0 that the agent no longer calls. They keep their paths and signatures for other programs.
 
-use crate::inspect::Inspect;
+use crate::diagnostics::connectivity::plan::Attempt;
+use crate::diagnostics::inspect::Inspect;
 use crate::kernel::KernelError;
 use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
-use crate::reach::plan::Attempt;
 use crate::workload::container::{self, Container};
 use crate::workload::desired::{self, Desired, Words, Workload};
 use crate::workload::replicas::Owners;
@@ -22,7 +22,7 @@ pub fn is_switched_on(namespace: Option<&Path>, path: &str) -> bool {
     in_namespace(namespace, || sysctl::is_on(path)).unwrap_or(false)
 }
 
-/// [`crate::reach::test`] without the check for stalled listeners.
+/// [`crate::diagnostics::connectivity::test`] without the check for stalled listeners.
 ///
 /// # Errors
 /// As that function.
@@ -31,7 +31,7 @@ pub fn answer(
     inspect: &dyn Inspect,
     namespace: Option<&Path>,
 ) -> Result<ReachAnswer, String> {
-    crate::reach::test(planned, &[], inspect, namespace)
+    crate::diagnostics::connectivity::test(planned, &[], inspect, namespace)
 }
 
 /// [`container::to_workload`] for an engine's first socket.

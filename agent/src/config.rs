@@ -1,6 +1,6 @@
 //! The agent's configuration.
 
-use crate::standing::Standing;
+use crate::reconcile::status::Standing;
 use crate::workload::Settings;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;

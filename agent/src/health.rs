@@ -8,8 +8,8 @@
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
-use crate::reconcile::Progress;
-use crate::shared::Shared;
+use crate::reconcile::status::Progress;
+use crate::view::shared::Shared;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, StatusCode, header};

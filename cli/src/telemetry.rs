@@ -3,7 +3,7 @@
 //! The standard OpenTelemetry environment variables keep their meaning. An unreachable collector only causes spans to
 //! be dropped.
 
-use crate::client::Global;
+use crate::options::Global;
 use anyhow::Context as _;
 use clap::ValueEnum;
 use fairlead_proto::metric::{Metric, MetricKind};
@@ -41,17 +41,6 @@ pub const USUAL: &str = "info,openraft=error,h2=error,opentelemetry=off";
 const FLUSH: Duration = Duration::from_secs(2);
 /// The same limit for client commands. It is shorter because a user is waiting.
 const FLUSH_OF_CLIENT: Duration = Duration::from_millis(500);
-
-/// The values of `--log-format`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    /// Human-readable text
-    #[default]
-    Text,
-    /// One JSON object per line
-    Json,
-}
 
 /// Logging and tracing settings of a process.
 #[derive(Clone, Debug, Default)]

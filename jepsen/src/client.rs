@@ -200,3 +200,16 @@ pub fn list_of(object: &Object) -> Vec<Value> {
     let text = object.metadata().annotations.get(VALUE).map_or("", String::as_str);
     text.split(',').filter_map(|value| value.parse().ok()).collect()
 }
+
+/// Returns the name of an app's pod on a node. Each replacement (generation) gets a new name.
+pub(crate) fn pod_name(app: &str, (agent, generation): (u8, u8)) -> String {
+    if generation == 0 { format!("{app}-{agent}") } else { format!("{app}-{agent}-{generation}") }
+}
+
+/// Returns the manifest of an app's pod on a node.
+pub(crate) fn pod_manifest(app: &str, (agent, generation): (u8, u8)) -> String {
+    let (name, address) = (pod_name(app, (agent, generation)), pod_address(agent, generation));
+    format!(
+        r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"name":"{name}","labels":{{"app":"{app}"}}}},"spec":{{"nodeName":"a{agent}","containers":[{{"name":"{app}","image":"{app}","ports":[{{"containerPort":{POD_PORT}}}]}}]}},"status":{{"podIP":"{address}"}}}}"#
+    )
+}

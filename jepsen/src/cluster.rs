@@ -3,7 +3,6 @@
 
 use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
-use crate::validate::addresses::{NODE_PORTS, SERVICE_CIDR};
 use anyhow::{Context as _, ensure};
 use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::cluster_client::ClusterClient;
@@ -460,3 +459,9 @@ impl Drop for Cluster {
         self.down();
     }
 }
+
+/// The servers' ClusterIP range. It is small, so that addresses are reused and run out.
+pub const SERVICE_CIDR: &str = "10.96.0.0/25";
+
+/// The servers' NodePort range, inclusive.
+pub const NODE_PORTS: (u16, u16) = (30_000, 30_039);

@@ -141,3 +141,12 @@ pub enum Verdict {
     /// Inconclusive: the search exceeded its budget or there was too little to check. Never counts as a pass.
     Unknown(String),
 }
+
+/// Returns the numbers of successful, rejected and unknown operations in a history.
+#[must_use]
+pub fn counts(history: &[Operation]) -> (usize, usize, usize) {
+    let of = |wanted: fn(&Answer) -> bool| history.iter().filter(|operation| wanted(&operation.answer)).count();
+    let refused = of(|answer| matches!(answer, Answer::Refused(_)));
+    let unknown = of(|answer| matches!(answer, Answer::Unknown(_)));
+    (history.len() - refused - unknown, refused, unknown)
+}

@@ -2,9 +2,10 @@
 
 use crate::cluster::lock;
 use crate::edn;
+use crate::history::counts;
 use crate::history::{Operation, Verdict};
 use crate::nemesis::Happened;
-use crate::run::{Plan, counts};
+use crate::scenario::Plan;
 use crate::workload::Stage;
 use crate::workload::names::Said;
 use serde_json::{Value, json};

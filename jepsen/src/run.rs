@@ -38,28 +38,6 @@ const LONGER: Duration = Duration::from_secs(90);
 /// Time limit for installing or healing one fault.
 const FAULT: Duration = Duration::from_secs(45);
 
-/// The parameters of a run.
-pub struct Plan {
-    /// The scenario, which selects the faults.
-    pub scenario: Scenario,
-    /// Length of the fault phase in seconds.
-    pub seconds: u64,
-    /// Seed for all random choices.
-    pub seed: u64,
-    /// The binary under test.
-    pub program: PathBuf,
-    /// An older binary that the hosts start with if the scenario includes upgrades.
-    pub earlier: Option<PathBuf>,
-    /// A kubectl binary to run as an additional client.
-    pub kubectl: Option<PathBuf>,
-    /// The directory in which the run's own directory is created.
-    pub store: PathBuf,
-    /// A fault schedule to replay. If `None`, one is generated from the seed.
-    pub schedule: Option<Schedule>,
-    /// Extra environment variables for servers and agents, used to enable a mutant.
-    pub environment: Vec<(String, String)>,
-}
-
 /// Executes a plan. Uses dedicated threads, because they move into another network namespace.
 ///
 /// # Errors
@@ -381,15 +359,6 @@ fn missing(plan: &Plan, faults: &[Happened]) -> Vec<(Class, usize)> {
         *counts.entry(fault.kind.class()).or_default() += 1;
     }
     counts.into_iter().filter(|(_, count)| *count < floor(plan)).collect()
-}
-
-/// Returns the numbers of successful, rejected and unknown operations in a history.
-#[must_use]
-pub fn counts(history: &[Operation]) -> (usize, usize, usize) {
-    let of = |wanted: fn(&Answer) -> bool| history.iter().filter(|operation| wanted(&operation.answer)).count();
-    let refused = of(|answer| matches!(answer, Answer::Refused(_)));
-    let unknown = of(|answer| matches!(answer, Answer::Unknown(_)));
-    (history.len() - refused - unknown, refused, unknown)
 }
 
 #[cfg(test)]

@@ -222,3 +222,25 @@ impl Scenario {
 pub fn named(name: &str) -> Option<&'static Scenario> {
     ALL.iter().find(|scenario| scenario.name == name)
 }
+
+/// The parameters of a run.
+pub struct Plan {
+    /// The scenario, which selects the faults.
+    pub scenario: Scenario,
+    /// Length of the fault phase in seconds.
+    pub seconds: u64,
+    /// Seed for all random choices.
+    pub seed: u64,
+    /// The binary under test.
+    pub program: PathBuf,
+    /// An older binary that the hosts start with if the scenario includes upgrades.
+    pub earlier: Option<PathBuf>,
+    /// A kubectl binary to run as an additional client.
+    pub kubectl: Option<PathBuf>,
+    /// The directory in which the run's own directory is created.
+    pub store: PathBuf,
+    /// A fault schedule to replay. If `None`, one is generated from the seed.
+    pub schedule: Option<Schedule>,
+    /// Extra environment variables for servers and agents, used to enable a mutant.
+    pub environment: Vec<(String, String)>,
+}

@@ -5,7 +5,7 @@ use crate::cluster::{Cluster, POD_PORT, lock};
 use crate::history::{Call, Operation};
 use crate::hosts::{Host, pod_address};
 use crate::nemesis::{disk, process};
-use crate::run::Plan;
+use crate::scenario::Plan;
 use crate::workload::{NAMESPACES, Stage, dataplane, lease, lists, registers};
 use anyhow::{Context as _, bail, ensure};
 use fairlead_proto::v1::cluster_client::ClusterClient;
@@ -87,19 +87,6 @@ pub(crate) fn objects() -> Vec<String> {
 fn service_manifest(name: &str) -> String {
     format!(
         r#"{{"apiVersion":"v1","kind":"Service","metadata":{{"name":"{name}"}},"spec":{{"selector":{{"app":"{name}"}},"ports":[{{"port":80,"targetPort":{POD_PORT}}}]}}}}"#
-    )
-}
-
-/// Returns the name of an app's pod on a node. Each replacement (generation) gets a new name.
-pub(crate) fn pod_name(app: &str, (agent, generation): (u8, u8)) -> String {
-    if generation == 0 { format!("{app}-{agent}") } else { format!("{app}-{agent}-{generation}") }
-}
-
-/// Returns the manifest of an app's pod on a node.
-pub(crate) fn pod_manifest(app: &str, (agent, generation): (u8, u8)) -> String {
-    let (name, address) = (pod_name(app, (agent, generation)), pod_address(agent, generation));
-    format!(
-        r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"name":"{name}","labels":{{"app":"{app}"}}}},"spec":{{"nodeName":"a{agent}","containers":[{{"name":"{app}","image":"{app}","ports":[{{"containerPort":{POD_PORT}}}]}}]}},"status":{{"podIP":"{address}"}}}}"#
     )
 }
 

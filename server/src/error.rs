@@ -1,10 +1,9 @@
 //! The server's top-level error type.
 
-use crate::dns;
-use crate::pki::keeper::PkiError;
+use crate::maintenance::certificates::PkiError;
 use crate::raft::StartError;
-use crate::tasks::Ended;
 use fairlead_proto::enroll::EnrollError;
+use fairlead_proto::tasks::Ended;
 use std::net::SocketAddr;
 
 /// An error that prevents a server from starting, or stops a running one.
@@ -39,7 +38,7 @@ pub enum ServerError {
     Audit(std::io::Error),
     /// The DNS server could not be started.
     #[error(transparent)]
-    Dns(#[from] dns::DnsError),
+    Dns(#[from] fairlead_server_dns::DnsError),
     /// Raft or storage failed to start.
     #[error(transparent)]
     Start(#[from] StartError),

@@ -4,34 +4,22 @@
 //! renders the value.
 
 pub mod api;
-pub mod audit;
+pub mod cluster;
 pub mod config;
 pub mod controller;
-pub mod discover;
-pub mod dns;
 mod error;
-pub mod grpc;
 pub mod http;
 pub mod kube;
-pub mod machine;
+pub mod maintenance;
 pub mod metrics;
-pub mod names;
-pub mod nodes;
-pub mod overlaps;
 pub mod pki;
 pub mod raft;
-pub mod seats;
-mod seldom;
 pub mod storage;
 pub mod sync;
-pub mod tasks;
-pub mod traced;
-pub mod tracer;
-pub mod upkeep;
-pub mod watch;
-pub mod write;
 
 mod run;
+pub mod runtime;
+pub mod transport;
 
 pub use config::{Config, TlsConfig};
 pub use error::ServerError;

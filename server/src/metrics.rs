@@ -3,13 +3,14 @@
 //!
 //! Counters and histograms are updated where the event occurs. Most gauges are set at scrape time by [`update_gauges`].
 
-use crate::controller::lease::ALARMS;
+use crate::cluster::Nodes;
 use crate::machine::State;
-use crate::nodes::Nodes;
+use crate::maintenance::certificates::Keeper;
+use crate::maintenance::quota::Limits;
 use crate::pki::Purpose;
-use crate::pki::keeper::{Keeper, authorities};
+use crate::pki::authority::authorities;
 use crate::raft::Consensus;
-use crate::upkeep::space::Limits;
+use crate::runtime::alarms::ALARMS;
 use fairlead_proto::metric::{Metric, counter, counters, gauge, histogram};
 use fairlead_proto::tls;
 
@@ -85,15 +86,6 @@ pub const METRICS: &[Metric] = &[
     counter("fairlead_dns_stale_reads_total", "DNS query batches answered from a snapshot not confirmed by a quorum."),
     gauge("fairlead_dns_snapshot_age_seconds", "Time since a quorum last confirmed the snapshot used for DNS answers."),
 ];
-
-/// Caches a metric handle in a static, so that hot paths (each write, event or delta) look it up only once.
-macro_rules! kept {
-    ($kind:ident = $lookup:expr) => {{
-        static HANDLE: std::sync::LazyLock<::metrics::$kind> = std::sync::LazyLock::new(|| $lookup);
-        &*HANDLE
-    }};
-}
-pub(crate) use kept;
 
 /// Sets the gauges to their current values.
 pub fn sample((consensus, nodes): (&Consensus, &Nodes), limits: Limits, keeper: Option<&Keeper>) {

@@ -9,43 +9,44 @@
 //! A second signal aborts the process; `main` implements that.
 
 use crate::api::access::AccessService;
-use crate::api::cluster::{ClusterService, own_status};
+use crate::api::audit_log::Audit;
+use crate::api::cluster::ClusterService;
+use crate::api::fast_path::{MAX_REQUEST, Served};
 use crate::api::guard::Guard;
 use crate::api::maintenance::{self, MaintenanceService};
 use crate::api::members::MembersService;
 use crate::api::objects::ObjectsService;
-use crate::api::served::{MAX_REQUEST, Served};
 use crate::api::workloads::WorkloadsService;
-use crate::audit::Audit;
+use crate::cluster::own_status;
+use crate::cluster::{Nodes, PeerFace};
 use crate::config::Config;
-use crate::controller::{apiservers, audit, events, lease, version};
-use crate::discover::{self, Discovery};
-use crate::dns;
+use crate::config::advertise;
+use crate::controller::overlaps::{self, StartupGate};
+use crate::controller::{apiservers, consistency_check, events, lease, version};
 use crate::error::ServerError;
-use crate::grpc;
-use crate::http::{self, Limits, RenderMetrics};
+use crate::http::prometheus_sd::{self, Discovery};
+use crate::http::{self, Limits};
 use crate::kube::Kube;
 use crate::machine::MACHINE_VERSION;
+use crate::maintenance;
+use crate::maintenance::certificates::{Keeper, PkiConfig, PkiError};
+use crate::maintenance::quota::Space;
 use crate::metrics;
-use crate::names;
-use crate::nodes::{Nodes, PeerFace};
-use crate::overlaps::{self, StartupGate};
 use crate::pki::Purpose;
-use crate::pki::keeper::{Keeper, PkiConfig, PkiError};
-use crate::pki::listener::{HttpListener, Port, Security, connections};
-use crate::raft::joined::Joined;
+use crate::raft::proposer::Writer;
 use crate::raft::{Consensus, ConsensusConfig};
+use crate::runtime::metrics::RenderMetrics;
+use crate::storage::joined::Joined;
 use crate::sync::newest;
-use crate::sync::reach;
+use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
-use crate::tasks::Tasks;
-use crate::tracer::Tracer;
-use crate::upkeep;
-use crate::upkeep::space::Space;
-use crate::write::Writer;
+use crate::transport::grpc;
+use crate::transport::listener::{HttpListener, Port, Security, connections};
+use crate::transport::trace_layer::Tracer;
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::enroll;
+use fairlead_proto::tasks::Tasks;
 use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::v1::{
     JoinRequest, access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
@@ -171,7 +172,7 @@ fn streams(
     tasks.spawn_quiet("stamp", kept);
     sessions.server.clone_from(&config.name);
     sessions.cluster_domain.clone_from(&config.cluster_domain);
-    tasks.spawn_quiet("reach", reach::watch(consensus.clone(), sessions.lost.clone(), serving.clone()));
+    tasks.spawn_quiet("reach", quorum_check::watch(consensus.clone(), sessions.lost.clone(), serving.clone()));
     Arc::new(sessions)
 }
 
@@ -183,7 +184,7 @@ fn lead(
 ) {
     let watched = (nodes.cluster.clone(), nodes.alarms.clone());
     tasks.spawn_quiet("lease", lease::run(consensus.clone(), writer.clone(), watched, serving.clone()));
-    tasks.spawn_quiet("audit", audit::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
+    tasks.spawn_quiet("audit", consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
     tasks.spawn_quiet("version", version::run(consensus.clone(), serving.clone()));
     tasks.spawn_quiet("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
@@ -206,7 +207,7 @@ fn scraped((config, secured): (&Config, &Secured), consensus: &Consensus, nodes:
     let scheme = if config.tls.is_some() { "https" } else { "http" };
     http::health(consensus.clone())
         .merge(http::metrics(rendered((config, secured), consensus, nodes)))
-        .merge(discover::router(Discovery::new(scheme, consensus.clone(), nodes.clone())))
+        .merge(prometheus_sd::router(Discovery::new(scheme, consensus.clone(), nodes.clone())))
 }
 
 /// Returns a function that updates the gauges and then renders all metrics.
@@ -228,9 +229,9 @@ fn spawn_upkeep(
 ) -> Space {
     let space = Space::default();
     let told = (space.clone(), nodes.own.clone());
-    tasks.spawn_quiet("space", upkeep::space::run(consensus.clone(), config.limits, told, serving.clone()));
+    tasks.spawn_quiet("space", maintenance::space::run(consensus.clone(), config.limits, told, serving.clone()));
     if let Some(schedule) = config.backups.clone() {
-        let kept = upkeep::backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
+        let kept = maintenance::backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
         tasks.spawn_quiet("backups", kept);
     }
     space
@@ -264,7 +265,7 @@ impl Secured {
         let pki = PkiConfig {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
-            names: names::certificate_names(config, tls, &consensus.grpc_address),
+            names: advertise::certificate_names(config, tls, &consensus.grpc_address),
             life: tls.life,
             alone: config.initial_cluster.len() == 1 && config.join.is_none(),
             grpc_address: consensus.grpc_address.clone(),
@@ -366,11 +367,11 @@ impl Listeners {
     }
 
     /// Returns the addresses to advertise for these listeners.
-    fn addresses(&self, config: &Config, grpc_address: &str) -> names::Addresses {
-        names::Addresses {
-            https: names::https_address(config, grpc_address).unwrap_or_default(),
-            metrics: names::reachable(self.metrics.local_addr().unwrap_or(config.listen_metrics), grpc_address),
-            dns: names::reachable(config.listen_dns, grpc_address),
+    fn addresses(&self, config: &Config, grpc_address: &str) -> advertise::Addresses {
+        advertise::Addresses {
+            https: advertise::https_address(config, grpc_address).unwrap_or_default(),
+            metrics: advertise::reachable(self.metrics.local_addr().unwrap_or(config.listen_metrics), grpc_address),
+            dns: advertise::reachable(config.listen_dns, grpc_address),
         }
     }
 }
@@ -458,23 +459,24 @@ fn serve_dns(
     tasks: &mut Tasks,
     config: &Config,
     serving: &CancellationToken,
-) -> Result<Arc<OnceLock<Consensus>>, dns::DnsError> {
+) -> Result<Arc<OnceLock<Consensus>>, fairlead_server_dns::DnsError> {
     let consensus: Arc<OnceLock<Consensus>> = Arc::default();
     let (own, newest) = (consensus.clone(), consensus.clone());
-    let read: dns::ReadFn = Arc::new(move || {
+    let read: fairlead_server_dns::ReadFn = Arc::new(move || {
         let consensus = own.get().cloned();
         Box::pin(async move {
-            let consensus = consensus.ok_or_else(|| dns::ReadFailed("this member has no state yet".to_owned()))?;
-            consensus.read().await.map_err(|error| dns::ReadFailed(error.to_string()))
+            let consensus =
+                consensus.ok_or_else(|| fairlead_server_dns::ReadFailed("this member has no state yet".to_owned()))?;
+            consensus.read().await.map_err(|error| fairlead_server_dns::ReadFailed(error.to_string()))
         })
     });
-    let local: dns::LocalFn = Arc::new(move || newest.get().map(Consensus::local));
-    let config = dns::Config {
+    let local: fairlead_server_dns::LocalFn = Arc::new(move || newest.get().map(Consensus::local));
+    let config = fairlead_server_dns::Config {
         listen: config.listen_dns,
         zone: config.cluster_domain.clone(),
         stale: config.dns_stale,
         ..dns::Config::default()
     };
-    tasks.spawn("dns", dns::Server::open(&config, read, local)?.serve(serving.clone()));
+    tasks.spawn("dns", fairlead_server_dns::Server::open(&config, read, local)?.serve(serving.clone()));
     Ok(consensus)
 }

@@ -6,13 +6,13 @@
 use crate::host::conditions::{self, Reporter};
 use crate::host::firewall::probes::Context;
 use crate::host::forwarding::Forwarding;
-use crate::host::network::Network;
 use crate::host::overlap::{self, Overlap};
 use crate::host::record::Record;
 use crate::host::settings::Needs;
 use crate::host::usage::Usage;
 use crate::host::{Options, PublishedBySource, facts};
 use crate::kernel::linux::{RouteSocket, in_namespace};
+use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts, NodeFacts};
 use fairlead_proto::view::{NamespacedName, NodeView, Touched};

@@ -1,7 +1,7 @@
 //! Derives the facts for rule planning from a snapshot of the host's network. Pure.
 
-use crate::host::network::Network;
 use crate::host::overlap::Overlap;
+use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts};
 use ipnet::IpNet;
@@ -56,8 +56,8 @@ pub fn publish<'a>(facts: &mut HostFacts, ports: impl Iterator<Item = &'a Publis
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::network::tests::{host, ips, route};
     use crate::host::overlap;
+    use crate::kernel::network::tests::{host, ips, route};
     use crate::plan::service::Protocol;
 
     fn protected(network: &Network, peers: &[&str]) -> HostFacts {

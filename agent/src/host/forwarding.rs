@@ -8,8 +8,8 @@
 //! - IPv6 needs `conf.all.forwarding`. The per-interface values, `default` included, are then put back, which also keeps
 //!   the host listening to router advertisements. The next write to `all` sets `default` again.
 
-use crate::host::network::Network;
 use crate::kernel::linux::sysctl;
+use crate::kernel::network::Network;
 use crate::plan::Family;
 use crate::plan::host::TransitGuard;
 use serde::{Deserialize, Serialize};
@@ -143,7 +143,7 @@ fn is_plain(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::network::tests::host;
+    use crate::kernel::network::tests::host;
 
     fn network() -> Network {
         host(&[("eth0", "10.0.0.11/24"), ("br0", "fd00::11/64")])

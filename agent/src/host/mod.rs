@@ -12,7 +12,6 @@ mod controller;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
-pub mod network;
 pub mod overlap;
 mod record;
 pub mod routes;
@@ -23,14 +22,16 @@ mod watch;
 
 pub use controller::{HostController, Invalidated};
 
+use crate::Config;
+use crate::error::AgentError;
 use crate::kernel::KernelError;
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
 use crate::plan::published::PublishedPort;
-use crate::tasks::Tasks;
-use crate::{AgentError, Config, modes};
+use crate::run::modes;
 use conditions::Reporter;
 use controller::{Inputs, Outputs};
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{HostNetwork, HostReport};
 use firewall::Firewall;
 use ipnet::IpNet;

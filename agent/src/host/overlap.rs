@@ -1,6 +1,6 @@
 //! Finds the host's networks and addresses that overlap a Service range. Pure.
 
-use crate::host::network::{Network, Route};
+use crate::kernel::network::{Network, Route};
 use fairlead_proto::v1::HostNetwork;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -87,7 +87,7 @@ fn describe_route(route: &Route, interface: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::network::tests::{host, ips, route};
+    use crate::kernel::network::tests::{host, ips, route};
 
     fn found(network: &Network, servers: &[&str]) -> Vec<String> {
         let ranges = ["10.96.0.0/12".parse().unwrap(), "fd00:96::/108".parse().unwrap()];

@@ -3,7 +3,7 @@
 //! `connect` fails with "Network is unreachable" before any rule can translate the destination, so some route must cover a
 //! Service address. Where it leads does not matter: the packet is routed again after the translation.
 
-use crate::host::network::Network;
+use crate::kernel::network::Network;
 use crate::plan::Family;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -54,8 +54,8 @@ pub fn installed(network: &Network) -> BTreeMap<IpNet, Option<Via>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::network::Route;
-    use crate::host::network::tests::{host, ips, route};
+    use crate::kernel::network::Route;
+    use crate::kernel::network::tests::{host, ips, route};
 
     fn planned(routes: Vec<Route>) -> (Vec<String>, usize) {
         let mut network = host(&[("eth0", "10.0.0.11/24")]);

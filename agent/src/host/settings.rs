@@ -3,12 +3,12 @@
 
 use crate::host::conditions;
 use crate::host::forwarding::{Enabled, Forwarding};
-use crate::host::network::Network;
 use crate::host::record::Record;
 use crate::host::routes;
 use crate::host::usage::Usage;
 use crate::host::watch::{BRIDGE_NETFILTER, CONNTRACK_LIBERAL};
 use crate::kernel::linux::{RouteSocket, sysctl};
+use crate::kernel::network::Network;
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::HostCondition;
 use fairlead_proto::view::NamespacedName;

@@ -1,8 +1,8 @@
 //! Monitors the host's network configuration and the servers' addresses in the background.
 
 use crate::host::forwarding::Forwarding;
-use crate::host::network::{Network, parse_resolvers};
 use crate::kernel::linux::{NetworkWatch, RouteSocket, sysctl};
+use crate::kernel::network::{Network, parse_resolvers};
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::net::IpAddr;

@@ -4,13 +4,16 @@
 //! Invariant: a rejected transaction changes nothing. A batch can span several transactions, so after a failed batch
 //! the kernel must be read again.
 
+pub mod capabilities;
 pub mod dry_run;
 pub mod ipvs_model;
 pub mod linux;
 pub mod model;
+pub mod network;
+mod prefix_history;
+mod time_budget;
 
 use crate::plan::Plane;
-use crate::reconcile::AUDIT_EVERY;
 use std::time::Duration;
 
 /// Callback for [`Kernel::watch`], called about once a second and after changes.
@@ -131,3 +134,6 @@ pub enum KernelError {
     #[error("{0}")]
     Refused(String),
 }
+
+/// Default interval between drift checks. A [`Kernel`] can override it.
+pub const AUDIT_EVERY: Duration = Duration::from_secs(30);

@@ -7,11 +7,12 @@ mod address;
 mod check;
 mod exec;
 mod http;
+pub mod pending_reports;
 mod pod;
 mod tls;
 
-use crate::book::Book;
-use crate::shared::Shared;
+use crate::probe::pending_reports::Book;
+use crate::view::shared::Shared;
 use crate::workload::Told;
 use crate::workload::local::Locals;
 use crate::workload::systemd::Bus;

@@ -1,10 +1,10 @@
 //! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
 //! a readiness report.
 
-use crate::book::Book;
 use crate::probe::address::{NodeAddresses, Target};
 use crate::probe::check::{Check, Outcome};
 use crate::probe::exec::Runner;
+use crate::probe::pending_reports::Book;
 use crate::workload::local::Local;
 use fairlead_proto::convert::probe::startup_probes;
 use fairlead_proto::model::workload::Mark;

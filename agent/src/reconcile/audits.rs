@@ -1,9 +1,9 @@
 //! The reconcile loop's drift handling: schedules drift checks and repairs the differences that they find.
 
-use crate::audit::{Audit, Read, name_drift, rest};
 use crate::kernel::KernelError;
 use crate::plan::{Plane, Style};
 use crate::reconcile::Reconcile;
+use crate::reconcile::drift_check::{Audit, Read, name_drift, rest};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! The sending half of the sync stream, which tracks the pending acknowledgement.
 
-use crate::reconcile::Progress;
+use crate::reconcile::status::Progress;
 use crate::sync::StreamEnd;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{AgentMessage, Applied, Failed, NodeDelta, agent_message};

@@ -6,7 +6,7 @@
 //!
 //! The protocol is one request line and one response line over a Unix socket.
 
-use crate::shared::Shared;
+use crate::view::shared::Shared;
 use crate::workload::Told;
 use crate::workload::local::{Local, Locals};
 use fairlead_proto::model::workload::Mark;

@@ -24,7 +24,7 @@ pub mod units;
 mod write;
 
 use crate::plan::published::PublishedPort;
-use crate::shared::Shared;
+use crate::view::shared::Shared;
 use desired::{Desired, Found, PATIENCE_MS, Word, Words};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::Pod;

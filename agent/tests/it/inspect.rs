@@ -2,14 +2,15 @@
 
 use crate::common::moody::Moody;
 use crate::common::{changed, endpoint, facts, full, service};
-use fairlead_agent::dataplane::Dataplane;
-use fairlead_agent::drift::Drifts;
-use fairlead_agent::inspect::Inspector;
+use fairlead_agent::diagnostics::inspect::Inspector;
+use fairlead_agent::diagnostics::queries::Dataplane;
 use fairlead_agent::plan::iptables::{Space, Table};
 use fairlead_agent::plan::{Family, IptablesPlane};
-use fairlead_agent::reconcile::{Progress, Reconcile};
-use fairlead_agent::shared::Shared;
-use fairlead_agent::witness::Reader;
+use fairlead_agent::reconcile::Reconcile;
+use fairlead_agent::reconcile::consistent_read::Reader;
+use fairlead_agent::reconcile::drift_reports::Drifts;
+use fairlead_agent::reconcile::status::Progress;
+use fairlead_agent::view::shared::Shared;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, NodeDelta, TraceQuery};
 use fairlead_proto::view::NodeView;
 use std::sync::Arc;

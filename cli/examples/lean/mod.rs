@@ -7,8 +7,8 @@
 use anyhow::{Context as _, bail, ensure};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fairlead_proto::v1::{Input, ObjectMeta, Service, ServicePort, ServiceSpec, input};
-use fairlead_server::grpc::call::Pieces;
-use fairlead_server::grpc::cork::{Corked, corked};
+use fairlead_server::transport::grpc::call::Pieces;
+use fairlead_server::transport::grpc::cork::{Corked, corked};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream, server};

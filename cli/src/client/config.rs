@@ -395,7 +395,7 @@ pub fn dev_config(servers: &[String]) -> Value {
 
 /// Returns the configuration of a running `fairlead dev`, if there is one.
 pub fn of_running_dev() -> Option<ClientConfig> {
-    let instance = crate::dev::discovery::find()?;
+    let instance = crate::dev_discovery::find()?;
     serde_json::from_value(dev_config(&[instance.server.to_string()])).ok()
 }
 

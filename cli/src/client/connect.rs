@@ -2,9 +2,9 @@
 //!
 //! Object reads never return state older than a revision that this process has already seen.
 
-use crate::client::ask::{ATTEMPT, Attempt, What};
 use crate::client::bearer::Along;
 use crate::client::failure::Failure;
+use crate::client::retry::{ATTEMPT, Attempt, What};
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::tls::Transport;
 use fairlead_proto::token::UserToken;

@@ -3,14 +3,12 @@
 //! Commands have no object logic of their own: they rely on the servers and on `fairlead_proto`. Results go to standard
 //! output and everything else to standard error.
 
-mod ask;
 mod bearer;
 mod changes;
 mod check;
 mod columns;
 mod config;
 mod connect;
-pub(crate) mod duration;
 mod failure;
 mod fetch;
 mod files;
@@ -22,12 +20,14 @@ mod kinds;
 mod matrix;
 mod output;
 mod programmed;
+mod retry;
 mod table;
 mod targets;
 mod verbs;
 mod why;
 
-use crate::telemetry::{self, LogFormat};
+use crate::options::LogFormat;
+use crate::telemetry;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use config::{Given, Target};
@@ -46,47 +46,10 @@ use verbs::{
     kubeconfig, label, members, snapshot, status, wait,
 };
 
-pub use duration::parse_timeout as parse_duration;
+pub use crate::options::duration::parse_timeout as parse_duration;
 
 /// Request timeout used when `--request-timeout` is not given.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Options that every command accepts.
-#[derive(Args, Clone, Debug)]
-pub struct Global {
-    /// Client configuration file in kubeconfig format; for server and agent, the TOML settings file
-    #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// True if [`Self::config`] came from `FAIRLEAD_CONFIG` and not from the command line.
-    #[arg(skip)]
-    pub config_from_env: bool,
-    /// Server addresses, tried in order
-    #[arg(long, global = true, env = "FAIRLEAD_SERVER", value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub server: Vec<String>,
-    /// Use plaintext connections, without TLS or authentication
-    #[arg(long, global = true, env = "FAIRLEAD_INSECURE", value_parser = FalseyValueParser::new())]
-    pub insecure: bool,
-    /// Context to use from the client configuration
-    #[arg(long, global = true, value_name = "NAME")]
-    pub context: Option<String>,
-    /// File with a bearer token (see `fairlead user token create`) to use instead of the client certificate; for server
-    /// and agent, the file with the join token
-    #[arg(long, global = true, value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
-    /// Namespace for this command
-    #[arg(short, long, global = true)]
-    pub namespace: Option<String>,
-    /// Timeout for each request, including retries; 0 disables it [default: 30s]
-    #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_timeout)]
-    pub request_timeout: Option<Duration>,
-    /// Export traces over gRPC to this OTLP collector, such as http://HOST:4317; OTEL_SERVICE_NAME, OTEL_TRACES_SAMPLER
-    /// and related variables also apply
-    #[arg(long, global = true, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
-    pub otlp_endpoint: Option<String>,
-    /// Log format for server, agent and dev [default: text]
-    #[arg(long, global = true, env = "FAIRLEAD_LOG_FORMAT", value_enum, value_name = "text|json")]
-    pub log_format: Option<LogFormat>,
-}
 
 /// The client commands.
 #[derive(Subcommand)]

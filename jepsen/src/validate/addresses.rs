@@ -8,11 +8,6 @@ use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-/// The servers' ClusterIP range. It is small, so that addresses are reused and run out.
-pub const SERVICE_CIDR: &str = "10.96.0.0/25";
-/// The servers' NodePort range, inclusive.
-pub const NODE_PORTS: (u16, u16) = (30_000, 30_039);
-
 /// Checks the changes that each watcher received across all of its sessions.
 #[must_use]
 pub fn addresses(sessions: &[Session]) -> Verdict {

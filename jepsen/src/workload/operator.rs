@@ -5,10 +5,10 @@
 //! connection therefore proves that the drain returned too early.
 
 use super::{Actor, Stage, dataplane, lease};
+use crate::client::{pod_manifest, pod_name};
 use crate::cluster::lock;
 use crate::nemesis::process;
 use crate::random::Random;
-use crate::setup::{pod_manifest, pod_name};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

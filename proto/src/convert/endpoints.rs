@@ -1,7 +1,7 @@
 //! Validation of client-written Endpoints.
 
-use crate::convert::{ip, names};
 use crate::model::Invalid;
+use crate::model::{ip, names};
 use crate::v1::Endpoints;
 
 /// Maximum number of endpoints in one record, as for Kubernetes' Endpoints.

@@ -1,6 +1,6 @@
 //! ObjectMeta validation for all kinds (apimachinery's ValidateObjectMeta).
 
-use crate::convert::names;
+use crate::model::names;
 use crate::model::{Invalid, annotations as fairlead_annotations};
 use crate::v1::{Kind, Object};
 use std::collections::BTreeMap;

@@ -6,9 +6,7 @@
 
 mod endpoints;
 mod event;
-mod ip;
 mod meta;
-mod names;
 mod namespace;
 pub mod needs;
 mod node;
@@ -18,8 +16,8 @@ mod service;
 mod service_update;
 mod slice;
 
-pub use ip::parse_ip;
-pub use names::{
+pub use crate::model::ip::parse_ip;
+pub use crate::model::names::{
     is_dns1123_label, is_dns1123_subdomain, label_value_problem, port_name_problems, qualified_name_problems,
 };
 

@@ -1,7 +1,7 @@
 //! Defaulting and validation of the Node fields that routing uses.
 
-use crate::convert::ip;
 use crate::model::Invalid;
+use crate::model::ip;
 use crate::v1::Node;
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! Defaulting and validation of the Pod fields that Fairlead uses: node, ports, addresses and readiness.
 
-use crate::convert::{ip, names, probe};
+use crate::convert::probe;
 use crate::model::Invalid;
+use crate::model::{ip, names};
 use crate::v1::{Container, ContainerPort, Pod, PodIp, PodSpec};
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -2,8 +2,8 @@
 //!
 //! A startup probe is not a field of [`Container`]: it is stored in the pod's `extra_json`, and servers do not validate it.
 
-use crate::convert::{ip, names};
 use crate::model::Invalid;
+use crate::model::{ip, names};
 use crate::v1::{Container, IntOrString, Pod, Probe, int_or_string};
 use serde_json::{Map, Value, json};
 

@@ -1,7 +1,8 @@
 //! Service defaulting, validation and warnings (Kubernetes' SetDefaults_Service and ValidateService).
 
-use crate::convert::{ip, meta, names, probe};
+use crate::convert::{meta, probe};
 use crate::model::{Invalid, Shown};
+use crate::model::{ip, names};
 use crate::v1::{ClientIpConfig, IntOrString, Service, ServicePort, ServiceSpec, SessionAffinityConfig, int_or_string};
 use std::collections::BTreeSet;
 

@@ -2,9 +2,9 @@
 //! pkg/apis/discovery/validation). The number of ports is limited to the documented maximum. Port numbers are also
 //! validated, which Kubernetes leaves to consumers.
 
-use crate::convert::{ip, names};
 use crate::manifest;
 use crate::model::Invalid;
+use crate::model::{ip, names};
 use crate::v1::{EndpointSlice, SliceEndpoint, SliceHint, SliceHints, SlicePort};
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -2,6 +2,8 @@
 
 pub mod annotations;
 pub mod host;
+mod ip;
+mod names;
 mod object;
 pub mod selector;
 pub mod workload;

@@ -1,18 +1,20 @@
 //! The `Access` gRPC service: tokens, certificates and role bindings.
 
+use crate::api::audit_log::Audit;
 use crate::api::authorities::issuer;
 use crate::api::authz::{self, Role, Verb};
 use crate::api::guard::caller;
 use crate::api::{status, user_tokens};
-use crate::audit::Audit;
+use crate::cluster::Nodes;
 use crate::machine::State;
 use crate::machine::access::{BINDINGS, TOKENS, token_key, user_token_key};
-use crate::nodes::Nodes;
+use crate::maintenance::certificates::Keeper;
+use crate::pki::authority::authorities;
 use crate::pki::authority::{self, Purpose, SignError, Subject};
 use crate::pki::identity::{ADMINS, Identity, RESERVED, bad_name};
-use crate::pki::keeper::{Keeper, authorities};
 use crate::raft::Consensus;
-use crate::write::{Writer, now_ms, rfc3339};
+use crate::raft::proposer::Writer;
+use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::internal::v1::{
     AccessRecord, Authority, Binding, DeleteAccess, JoinToken as StoredToken, PutAccess, access_record, command,

@@ -2,7 +2,7 @@
 //! only on demand.
 
 use crate::api::status;
-use crate::grpc::framed::Framed;
+use crate::transport::grpc::framed::Framed;
 use bytes::Bytes;
 use fairlead_proto::internal::v1::Outcome;
 use fairlead_proto::model::{Key, ObjectRef};
@@ -73,7 +73,7 @@ fn decoded(object: &Bytes) -> Object {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::service;
+    use crate::machine::fixtures::service;
 
     #[test]
     fn framed_and_decoded_responses_are_equal() {

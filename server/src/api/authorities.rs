@@ -3,10 +3,10 @@
 use crate::api::access::{AccessService, unsigned};
 use crate::api::status;
 use crate::machine::access::AUTHORITIES;
+use crate::pki::authority::authorities;
 use crate::pki::authority::{self, Purpose};
-use crate::pki::keeper::authorities;
-use crate::pki::listener::Caller;
-use crate::write::{now_ms, rfc3339};
+use crate::runtime::time::{now_ms, rfc3339};
+use crate::transport::listener::Caller;
 use fairlead_proto::internal::v1::{AccessRecord, DeleteAccess, PutAccess, access_record, command};
 use fairlead_proto::tls;
 use fairlead_proto::token::hex;

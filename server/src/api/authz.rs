@@ -257,7 +257,7 @@ fn denied(identity: &Identity, why: &str) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::World;
+    use crate::machine::fixtures::World;
     use fairlead_proto::internal::v1::{AccessRecord, Binding, PutAccess, command};
 
     fn user(name: &str, groups: &[&str]) -> Identity {

@@ -5,15 +5,15 @@
 //! without a quorum. Streams that are already open are closed within `RECHECK_INTERVAL` of this member applying the
 //! revocation.
 
-use crate::api::busy::Busy;
 use crate::api::guard::too_many;
+use crate::api::inflight_limit::Busy;
 use crate::api::status;
 use crate::machine::State;
 use crate::machine::access::user_token_key;
 use crate::pki::Identity;
 use crate::pki::identity::Proof;
 use crate::raft::Consensus;
-use crate::write::now_ms;
+use crate::runtime::time::now_ms;
 use bytes::Bytes;
 use fairlead_proto::internal::v1::{UserToken as StoredToken, access_record};
 use fairlead_proto::token::UserToken;
@@ -169,7 +169,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Until<B> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::World;
+    use crate::machine::fixtures::World;
     use fairlead_proto::internal::v1::{AccessRecord, DeleteAccess, PutAccess, command};
     use http::HeaderValue;
     use tokio_stream::StreamExt as _;

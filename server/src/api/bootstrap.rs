@@ -6,7 +6,7 @@ use crate::api::status;
 use crate::machine::State;
 use crate::pki::authority::{self, Purpose, Subject};
 use crate::pki::identity::Identity;
-use crate::write::now_ms;
+use crate::runtime::time::now_ms;
 use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::internal::v1::{Authority, JoinToken as StoredToken, UseToken, command};
 use fairlead_proto::token::JoinToken;

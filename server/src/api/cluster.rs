@@ -2,14 +2,14 @@
 
 use crate::api::authz::{self, Verb};
 use crate::api::guard::caller;
-use crate::api::past;
+use crate::api::history;
+use crate::api::watch::events;
+use crate::cluster::Nodes;
 use crate::machine::{MACHINE_VERSION, Snapshot, State, is_headless};
-use crate::nodes::Nodes;
 use crate::raft::Consensus;
 use crate::raft::membership::why_lost;
+use crate::runtime::time::now_ms;
 use crate::sync::session::Sessions;
-use crate::watch::happened;
-use crate::write::now_ms;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::host::stored_report;
@@ -108,36 +108,6 @@ impl ClusterService {
     }
 }
 
-/// Returns this member's status.
-#[must_use]
-pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
-    let raft = consensus.status();
-    let snapshot = consensus.local();
-    let own = consensus.members().into_iter().find(|member| member.id == raft.id);
-    MemberStatus {
-        id: raft.id,
-        name: raft.name,
-        peer_address: own.as_ref().map(|member| member.peer_address.clone()).unwrap_or_default(),
-        grpc_address: own.map(|member| member.grpc_address).unwrap_or_default(),
-        leader: raft.leader == Some(raft.id),
-        voter: raft.voters.contains(&raft.id),
-        term: raft.term,
-        applied_index: raft.applied_index,
-        revision: snapshot.state.revision(),
-        state_digest: snapshot.state.digest_hex(),
-        error: String::new(),
-        last_log_index: raft.last_log_index,
-        drained: consensus.is_drained(),
-        machine_version: MACHINE_VERSION,
-        free_bytes: consensus.free_bytes().unwrap_or(0),
-        alarms: nodes.own.list(),
-        https_address: nodes.addresses.https.clone(),
-        metrics_address: nodes.addresses.metrics.clone(),
-        dns_address: nodes.addresses.dns.clone(),
-        clock_ms: now_ms(),
-    }
-}
-
 #[tonic::async_trait]
 impl cluster_server::Cluster for ClusterService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
@@ -220,7 +190,7 @@ impl cluster_server::Cluster for ClusterService {
         authz::may(&self.consensus.local().state, &who, (Verb::Read, &request.namespace))?;
         let snapshot = self.consensus.read().await.map_err(|error| crate::api::status::unreadable(&error))?;
         let drift = self.drift().await;
-        let since = past::since(&snapshot, &who, &request.namespace);
+        let since = history::since(&snapshot, &who, &request.namespace);
         Ok(Response::new(history(&snapshot, (drift, since), &request)))
     }
 }
@@ -246,24 +216,6 @@ fn headless(state: &State, services: &[String]) -> Vec<HeadlessService> {
     services.iter().filter_map(of).collect()
 }
 
-/// Queries the data planes of the nodes that are connected to this server.
-pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
-    let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
-    let asked = wanted.map(|node| async move {
-        let query = DataplaneQuery {
-            query_id: 0,
-            rules: request.rules,
-            diff: request.diff,
-            observed: request.observed,
-            trace: request.trace.clone(),
-            reach: request.reach.clone(),
-        };
-        let answer = sessions.links.dataplane(&node, query).await;
-        NodeDataplane { node, answer }
-    });
-    futures::future::join_all(asked).await
-}
-
 /// Builds a response from the object changes after `since` and the `drift` events, oldest first.
 fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), request: &HistoryRequest) -> HistoryResponse {
     let limit = match request.limit {
@@ -280,7 +232,7 @@ fn history(snapshot: &Snapshot, (drift, since): (Vec<HistoryEvent>, u64), reques
     let mut events: Vec<HistoryEvent> =
         drift.into_iter().filter(|event| event.key.as_ref().is_some_and(|key| wanted(&Key::from_wire(key)))).collect();
     if let Ok(changes) = snapshot.history.after(oldest) {
-        let told = changes.filter_map(|change| happened::told(&change));
+        let told = changes.filter_map(|change| events::told(&change));
         events.extend(told.filter(|one| one.key.as_ref().is_some_and(|key| wanted(&Key::from_wire(key)))));
     }
     events.sort_by(|a, b| (a.revision, &a.time).cmp(&(b.revision, &b.time)));

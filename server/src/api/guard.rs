@@ -3,13 +3,13 @@
 //! The caller's identity comes from its client certificate, or else from its bearer token. Calls that are not
 //! authorized or exceed the caller's in-flight limit never reach a service. Services get the identity from [`caller`].
 
+use crate::api::audit_log::Audit;
 use crate::api::bearer::{self, Bearers, Until};
-use crate::api::busy::{Begun, Busy, Held};
+use crate::api::inflight_limit::{Begun, Busy, Held};
 use crate::api::{authz, status};
-use crate::audit::Audit;
 use crate::pki::Identity;
-use crate::pki::listener::Caller;
 use crate::raft::Consensus;
+use crate::transport::listener::Caller;
 use fairlead_proto::v1::Problem;
 use http_body::{Body as _, Frame};
 use metrics::{Counter, Histogram};

@@ -3,8 +3,8 @@
 //! All pages of a list show the same revision: a later page uses the history to undo the changes made since the first
 //! page. If the history no longer reaches back that far, the list fails with `Expired` rather than mixing revisions.
 
+use crate::api::watch::events;
 use crate::machine::{Held, Snapshot, State};
-use crate::watch::happened;
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, ListRequest, ListResponse};
@@ -181,7 +181,7 @@ pub fn page(snapshot: &Snapshot, selections: &[Selection], page: &Page) -> Resul
         let mut others: BTreeMap<Place, ObjectRef> =
             undone.iter().filter_map(|(key, old)| Some((place(key), old.clone()?))).collect();
         if events {
-            others.extend(happened::events(snapshot, revision).map(|event| (place(&event.key()), event)));
+            others.extend(events::events(snapshot, revision).map(|event| (place(&event.key()), event)));
         }
         let are = selections.iter().flat_map(|selection| selection.candidates(&snapshot.state, None));
         let are = are.filter(|(key, _)| !undone.contains_key(key)).map(|(key, held)| (place(key), held));
@@ -322,7 +322,7 @@ impl Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, put_with, service};
+    use crate::machine::fixtures::{World, put_with, service};
 
     #[test]
     fn continue_token_rejects_other_lists_and_future_revisions() {

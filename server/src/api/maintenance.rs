@@ -1,12 +1,12 @@
 //! The `Maintenance` gRPC service: streams consistent snapshots for backups, and reports server diagnostics.
 
+use crate::api::audit_log::Audit;
 use crate::api::guard::caller;
 use crate::api::status;
-use crate::audit::Audit;
-use crate::http::RenderMetrics;
 use crate::raft::Consensus;
+use crate::runtime::metrics::RenderMetrics;
+use crate::runtime::time::{now_ms, rfc3339};
 use crate::storage::backup;
-use crate::write::{now_ms, rfc3339};
 use fairlead_proto::v1::{
     DiagnoseRequest, DiagnoseResponse, Kind, SaveSnapshotRequest, SnapshotPart, maintenance_server,
 };

@@ -1,8 +1,8 @@
 //! The `Members` gRPC service: cluster membership changes. [`Consensus`] decides whether a change is safe.
 
+use crate::api::audit_log::Audit;
 use crate::api::guard::caller;
 use crate::api::status;
-use crate::audit::Audit;
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::raft::membership::ManageError;

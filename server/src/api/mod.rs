@@ -4,24 +4,25 @@
 //! watches objects, [`cluster`] reports cluster and data plane status, and [`status`] maps errors to gRPC statuses.
 
 pub mod access;
+mod address_warnings;
 pub mod admit;
 pub mod answer;
+pub mod audit_log;
 mod authorities;
 pub mod authz;
 pub mod bearer;
 mod bootstrap;
-pub mod busy;
-mod claims;
 pub mod cluster;
+pub mod fast_path;
 pub mod guard;
+pub mod history;
+pub mod inflight_limit;
 pub mod list;
+pub mod list_limit;
 pub mod maintenance;
 pub mod members;
 pub mod objects;
-pub mod past;
-pub mod served;
 pub mod status;
-pub mod turns;
 mod user_tokens;
-pub mod watches;
+pub mod watch;
 pub mod workloads;

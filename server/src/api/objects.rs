@@ -1,23 +1,24 @@
 //! The `Objects` gRPC service: admits and proposes writes, and serves reads and watches.
 
+use crate::api::address_warnings;
 use crate::api::admit::{self, Admitted, Allowed, Draw};
 use crate::api::answer::ObjectAnswer;
+use crate::api::audit_log::Audit;
 use crate::api::authz::{self, Verb};
-use crate::api::claims;
 use crate::api::guard::caller;
+use crate::api::history;
 use crate::api::list;
-use crate::api::past;
+use crate::api::list_limit::{Turn, Turns};
 use crate::api::status::{self, refused, unlisted};
-use crate::api::turns::{Turn, Turns};
-use crate::audit::Audit;
+use crate::api::watch::stream::STREAM_BUFFER;
+use crate::controller::overlaps::StartupGate;
 use crate::machine::{Snapshot, apply};
-use crate::metrics::kept;
-use crate::overlaps::StartupGate;
+use crate::maintenance::quota::Space;
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::upkeep::space::Space;
-use crate::watch::stream::STREAM_BUFFER;
-use crate::write::{Writer, now_ms, stamp};
+use crate::raft::proposer::Writer;
+use crate::runtime::metrics::kept;
+use crate::runtime::time::{now_ms, stamp};
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put};
 use fairlead_proto::model::Key;
@@ -147,7 +148,7 @@ impl ObjectsService {
         // A list can copy thousands of objects, so limit the concurrency and stay off the runtime threads that serve
         // Raft and other requests.
         let turn = self.turn(who).await?;
-        let since = past::since(&snapshot, who, &request.namespace);
+        let since = history::since(&snapshot, who, &request.namespace);
         let listed = aside(move || list::list(&snapshot, &request, since)).await;
         let mut listed = listed.map_err(|error| Status::internal(error.to_string()))?.map_err(unlisted)?;
         if mutant::is_on(Mutant::TornList) {
@@ -225,7 +226,7 @@ impl ObjectsService {
     /// Returns the current object at `key`, or `NOT_FOUND` if it is missing or was last written at or before revision
     /// `since`.
     pub(super) fn live(snapshot: &Snapshot, key: &Key, since: u64) -> Result<Arc<Object>, Status> {
-        let live = past::now(snapshot, key).filter(|object| object.metadata().revision > since);
+        let live = history::now(snapshot, key).filter(|object| object.metadata().revision > since);
         live.ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
@@ -314,7 +315,7 @@ impl ObjectsService {
             let outcome = self.write((who, &options), command::Kind::Delete(delete)).await?;
             let done = ObjectAnswer::decided(outcome, Vec::new());
             let gone = done.as_ref().is_err_and(|refused| refused.code() == Code::NotFound) && !conditional;
-            let last = if gone { past::went_along(&*self.read().await?, &key, now_ms()) } else { None };
+            let last = if gone { history::went_along(&*self.read().await?, &key, now_ms()) } else { None };
             let Some(last) = last else { return done };
             let rest = ObjectResponse { effect: WriteEffect::Deleted.into(), ..ObjectResponse::default() };
             Ok(ObjectAnswer { key: None, object: last.encode_to_vec().into(), rest })
@@ -358,9 +359,10 @@ impl ObjectsService {
             let state = &self.consensus.local().state;
             let object = state.decoded(outcome.key.as_ref(), &outcome.object);
             warnings.extend(convert::warnings(&object));
-            warnings
-                .extend(claims::warnings(state, &object, |place| authz::may(state, who, (Verb::Read, place)).is_ok()));
-            warnings.extend(claims::ignored_status(&admitted.object, &object));
+            warnings.extend(address_warnings::warnings(state, &object, |place| {
+                authz::may(state, who, (Verb::Read, place)).is_ok()
+            }));
+            warnings.extend(address_warnings::ignored_status(&admitted.object, &object));
         }
         ObjectAnswer::decided(outcome, warnings)
     }
@@ -447,7 +449,8 @@ impl objects_server::Objects for ObjectsService {
         let key = known_key(request.key.as_ref())?;
         self.may(&who, (Verb::Read, &key))?;
         let snapshot = self.read().await?;
-        let found = past::revisions(&snapshot, &key, (request.limit, past::since(&snapshot, &who, &key.namespace)));
+        let found =
+            history::revisions(&snapshot, &key, (request.limit, history::since(&snapshot, &who, &key.namespace)));
         if found.revisions.is_empty() {
             return Err(status::not_found(&key, found.revision));
         }

@@ -5,7 +5,7 @@ use crate::api::status;
 use crate::machine::State;
 use crate::machine::access::{MOST, USER_TOKENS, user_token_key};
 use crate::pki::Identity;
-use crate::write::{now_ms, rfc3339};
+use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::internal::v1::{AccessRecord, PutAccess, UserToken as StoredToken, access_record, command};
 use fairlead_proto::token::{SECRET_DIGITS, UserToken};
 use fairlead_proto::v1::{
@@ -93,7 +93,7 @@ fn too_many() -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, put_user_token};
+    use crate::machine::fixtures::{World, put_user_token};
     use crate::pki::identity::ADMINS;
 
     #[test]

@@ -4,15 +4,16 @@
 //! about itself.
 
 use crate::api::admit::{self, Admitted, Draw};
+use crate::api::audit_log::Audit;
 use crate::api::guard::caller;
 use crate::api::objects::ObjectsService;
 use crate::api::status::{self, refused};
-use crate::audit::Audit;
 use crate::machine::State;
+use crate::maintenance::quota::Space;
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::upkeep::space::Space;
-use crate::write::{Writer, now_ms, rfc3339};
+use crate::raft::proposer::Writer;
+use crate::runtime::time::{now_ms, rfc3339};
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put, rejection};
 use fairlead_proto::model::workload::{self, Mark};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};

@@ -11,7 +11,7 @@
 use crate::machine::ranges::Cidrs;
 use crate::machine::{State, derive, slices};
 use crate::raft::Consensus;
-use crate::write::Writer;
+use crate::raft::proposer::Writer;
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, command, put::Precondition};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
@@ -220,7 +220,7 @@ pub async fn run(consensus: Consensus, writer: Writer, own: impl Fn() -> MemberS
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, service};
+    use crate::machine::fixtures::{World, service};
 
     fn servers(list: &[&str]) -> BTreeSet<SocketAddr> {
         list.iter().map(|address| address.parse().unwrap()).collect()
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn avoids_allocated_first_address_and_keeps_user_service() {
         let mut world = World::new();
-        world.create(crate::machine::tests::service_with("web", |spec| spec.cluster_ip = "10.96.0.1".into()));
+        world.create(crate::machine::fixtures::service_with("web", |spec| spec.cluster_ip = "10.96.0.1".into()));
         write(&mut world, &["10.0.0.1:7443"]);
         let address = world.service(NAME).spec.unwrap().cluster_ip;
         assert!(!address.is_empty() && address != "10.96.0.1", "{address}");

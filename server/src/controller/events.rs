@@ -5,7 +5,7 @@
 
 use crate::machine::State;
 use crate::raft::Consensus;
-use crate::write::Writer;
+use crate::raft::proposer::Writer;
 use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::v1::{Event, Kind};
 use tokio_util::sync::CancellationToken;
@@ -55,7 +55,7 @@ pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken
         if !consensus.is_leader() {
             continue;
         }
-        let now = i64::try_from(crate::write::now_ms() / 1000).unwrap_or(i64::MAX);
+        let now = i64::try_from(crate::runtime::time::now_ms() / 1000).unwrap_or(i64::MAX);
         for delete in stale(&consensus.local().state, now, AT_ONCE) {
             if let Err(error) = writer.propose(command::Kind::Delete(delete)).await {
                 tracing::debug!(%error, "failed to delete an expired Event; will retry");
@@ -67,7 +67,7 @@ pub async fn run(consensus: Consensus, writer: Writer, cancel: CancellationToken
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, event, put_with};
+    use crate::machine::fixtures::{World, event, put_with};
 
     #[test]
     fn event_expires_an_hour_after_last_occurrence() {

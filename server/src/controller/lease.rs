@@ -8,8 +8,8 @@
 //! [`evaluate_leases`] is pure.
 
 use crate::raft::Consensus;
-use crate::sync::board::{Board, Word};
-use crate::write::Writer;
+use crate::raft::proposer::Writer;
+use crate::sync::node_progress::{Board, Word};
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, command};
 use fairlead_proto::mutant::{self, Mutant};
 use std::collections::{BTreeMap, HashMap};
@@ -26,45 +26,6 @@ const MASS_FAILURE: f64 = 0.55;
 const MISSED: f64 = 0.5;
 /// Minimum number of live nodes for the mass failure check. A fraction of fewer nodes is not meaningful.
 const MASS_FAILURE_MIN_NODES: usize = 3;
-
-/// The names of all alarms.
-pub const ALARMS: &[&str] = &["audit", "backup", "disk", "divergence", "mass-failure", "space", "twins"];
-
-/// The active alarms and their messages, by name.
-#[derive(Default)]
-pub struct Alarms(Mutex<BTreeMap<&'static str, String>>);
-
-impl Alarms {
-    /// Raises the alarm `name` or replaces its message. `None` clears it.
-    pub fn set(&self, name: &'static str, message: Option<String>) {
-        debug_assert!(ALARMS.contains(&name), "unknown alarm name: {name}");
-        let mut alarms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match message {
-            Some(message) => {
-                if alarms.insert(name, message.clone()).is_none() {
-                    tracing::error!(alarm = name, sentence = message, "alarm raised");
-                }
-            }
-            None => {
-                if alarms.remove(name).is_some() {
-                    tracing::info!(alarm = name, "alarm cleared");
-                }
-            }
-        }
-    }
-
-    /// Returns the names of the active alarms.
-    #[must_use]
-    pub fn names(&self) -> Vec<&'static str> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
-    }
-
-    /// Returns the messages of the active alarms.
-    #[must_use]
-    pub fn list(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
-    }
-}
 
 /// The result of evaluating the leases.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,8 @@
 //! and maintain the `kubernetes` Service.
 
 pub mod apiservers;
-pub mod audit;
+pub mod consistency_check;
 pub mod events;
 pub mod lease;
+pub mod overlaps;
 pub mod version;

@@ -3,7 +3,7 @@
 use crate::machine::MACHINE_VERSION;
 use crate::machine::version::common;
 use crate::raft::Consensus;
-use crate::write::stamp;
+use crate::runtime::time::stamp;
 use fairlead_proto::internal::v1::{SetMachineVersion, command};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

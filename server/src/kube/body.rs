@@ -1,7 +1,7 @@
 //! Decodes JSON, YAML and Kubernetes protobuf request bodies into a JSON value, within size and depth limits. Pure.
 
 use crate::kube::failure::Failure;
-use crate::kube::protobuf;
+use fairlead_kube::protobuf;
 use fairlead_proto::manifest::{self, ManifestError, Noted};
 use serde_json::Value;
 

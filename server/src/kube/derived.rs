@@ -6,10 +6,10 @@
 
 use crate::api::authz::Verb;
 use crate::api::status;
+use crate::api::watch::events;
 use crate::kube::{Kube, view};
 use crate::machine::Snapshot;
 use crate::pki::Identity;
-use crate::watch::happened;
 use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::manifest;
 use fairlead_proto::model::{Key, ObjectRef};
@@ -33,7 +33,7 @@ pub(super) fn at(snapshot: &Snapshot, key: &Key) -> Option<Derived> {
     let record = |name: &str| snapshot.state.get(&Key::new(Kind::Endpoints, &key.namespace, name));
     match key.kind {
         Kind::Event if !snapshot.state.has(key) => {
-            let object = happened::named(snapshot, key)?;
+            let object = events::named(snapshot, key)?;
             let source = "it is generated from the cluster's change history".to_owned();
             Some(Derived { shown: view::render(&object), object, source })
         }
@@ -97,7 +97,7 @@ impl Kube {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, key, put_with, service_with, slice};
+    use crate::machine::fixtures::{World, key, put_with, service_with, slice};
     use fairlead_proto::v1::{Endpoints, ObjectMeta};
 
     #[test]
@@ -130,7 +130,7 @@ mod tests {
             source(Kind::EndpointSlice, &rendered("db")).as_deref(),
             Some(r#"it is derived from endpoints "db""#)
         );
-        let events = happened::events(&world.snapshot, world.snapshot.state.revision());
+        let events = events::events(&world.snapshot, world.snapshot.state.revision());
         for event in events.filter(|event| event.metadata().namespace == "default") {
             let derived = at(&world.snapshot, &event.key()).unwrap();
             assert_eq!(derived.object, event);

@@ -1,10 +1,10 @@
 //! Routes requests for documents that describe the API itself: version, discovery and OpenAPI schemas. Pure.
 
-use crate::kube::accept::{self, Endpoint, Wanted};
 use crate::kube::answer::Answer;
 use crate::kube::failure::Failure;
-use crate::kube::{discovery, kinds, openapi};
 use bytes::Bytes;
+use fairlead_kube::accept::{self, Endpoint, Wanted};
+use fairlead_kube::{discovery, kinds, openapi};
 use serde_json::{Value, json};
 
 /// Returns the document at the path `segments`.

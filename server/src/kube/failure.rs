@@ -1,8 +1,8 @@
 //! Errors of the REST API, represented as Kubernetes `Status` objects. Pure.
 
-use crate::kube::accept::NotAcceptable;
-use crate::kube::{kinds, patch};
 use crate::pki::Identity;
+use fairlead_kube::accept::NotAcceptable;
+use fairlead_kube::{kinds, patch};
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{FieldProblem, Kind, Problem};
 use prost::Message as _;

@@ -2,8 +2,8 @@
 //! synthesized from each node's last heartbeat. Pure.
 
 use crate::kube::read::Made;
-use crate::kube::table::Of;
 use crate::machine::Snapshot;
+use fairlead_kube::table::Of;
 use fairlead_proto::v1::NodeProgress;
 use serde_json::json;
 
@@ -32,7 +32,7 @@ pub fn made(snapshot: &Snapshot, nodes: &[NodeProgress], now_ms: u64) -> Made {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::World;
+    use crate::machine::fixtures::World;
 
     #[test]
     fn renew_time_is_last_heartbeat() {

@@ -7,21 +7,11 @@
 //! pure: `view` (maps resources to stored objects), `table`, `accept`, `patch`, `fields` (server-side apply),
 //! `openapi`, `discovery` and `protobuf`.
 
-pub mod accept;
 pub mod answer;
 pub mod body;
-pub mod discovery;
 pub mod failure;
-pub mod fields;
-pub mod kinds;
-pub mod mistyped;
-pub mod openapi;
-pub mod patch;
-pub mod place;
-pub mod protobuf;
-pub mod rendered;
+pub mod render_cache;
 pub mod request;
-pub mod table;
 pub mod view;
 
 mod delete;
@@ -37,23 +27,23 @@ mod write;
 
 use crate::api::admit;
 use crate::api::bearer::{Bearers, Until};
-use crate::api::busy::{Busy, Held, Place};
+use crate::api::inflight_limit::{Busy, Held, Place};
 use crate::api::objects::ObjectsService;
 use crate::api::status;
-use crate::kube::accept::{Endpoint, Wanted};
+use crate::cluster::Nodes;
 use crate::kube::answer::Answer;
 use crate::kube::failure::Failure;
-use crate::kube::rendered::Rendered;
+use crate::kube::render_cache::Rendered;
 use crate::kube::request::{Asked, Path, Target};
 use crate::kube::write::Writing;
-use crate::nodes::Nodes;
 use crate::pki::Identity;
-use crate::pki::listener::Caller;
 use crate::raft::Consensus;
+use crate::transport::listener::Caller;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, header};
 use axum::{Extension, Router};
+use fairlead_kube::accept::{Endpoint, Wanted};
 use fairlead_proto::manifest::Noted;
 use futures::StreamExt as _;
 use http_body::Frame;

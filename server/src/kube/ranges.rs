@@ -1,8 +1,8 @@
 //! The ClusterIP ranges as a read-only `ServiceCIDR` object (KEP-1880), synthesized from the cluster settings. Pure.
 
 use crate::kube::read::Made;
-use crate::kube::table::Of;
 use crate::machine::Snapshot;
+use fairlead_kube::table::Of;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::Kind;
 use serde_json::json;
@@ -32,7 +32,7 @@ pub fn made(snapshot: &Snapshot) -> Made {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, put_with, service};
+    use crate::machine::fixtures::{World, put_with, service};
 
     #[test]
     fn service_cidr_is_complete_and_stable() {

@@ -2,19 +2,19 @@
 
 use crate::api::authz::Verb;
 use crate::api::list::{self, Page, Unlisted};
-use crate::api::{past, status};
-use crate::kube::accept::{Version, Wanted};
+use crate::api::{history, status};
 use crate::kube::answer::Answer;
 use crate::kube::failure::{self, Failure};
-use crate::kube::rendered::{self, Form, Rendered};
+use crate::kube::render_cache::{self, Form, Rendered};
 use crate::kube::request::{Asked, Revision, Target};
-use crate::kube::table::{self, Include, Shape};
 use crate::kube::view::{Selected, View, key_of, rendered_slice};
 use crate::kube::{Kube, leases, ranges};
 use crate::machine::Snapshot;
 use crate::pki::Identity;
-use crate::write::now_ms;
+use crate::runtime::time::now_ms;
 use bytes::Bytes;
+use fairlead_kube::accept::{Version, Wanted};
+use fairlead_kube::table::{self, Include, Shape};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
@@ -60,8 +60,8 @@ impl Kube {
         self.may_read(who, view, target)?;
         let snapshot = self.snapshot(asked).await?;
         let own = view.own().map(|kind| Key::new(kind, &target.namespace, &target.name));
-        let since = past::since(&snapshot, who, &target.namespace);
-        let live = own.as_ref().and_then(|key| past::now(&snapshot, key));
+        let since = history::since(&snapshot, who, &target.namespace);
+        let live = own.as_ref().and_then(|key| history::now(&snapshot, key));
         let found = match (live.filter(|object| object.metadata().revision > since), view) {
             (Some(object), _) if wanted == Wanted::Json => {
                 let bytes = self.rendered.all((view, Form::Whole), std::slice::from_ref(&object));
@@ -97,7 +97,7 @@ impl Kube {
                     0 => self.snapshot(asked).await?,
                     begun => self.objects.reached(begun).await?,
                 };
-                selected.since(past::since(&snapshot, who, &target.namespace));
+                selected.since(history::since(&snapshot, who, &target.namespace));
                 let page = page_of(asked);
                 let rendered = self.rendered.clone();
                 let unselective = asked.labels.is_empty() && asked.fields.is_empty();
@@ -207,13 +207,13 @@ fn others(selected: &Selected, (cache, form): (&Rendered, Form), objects: &[Obje
             return cache.all((view, form), std::slice::from_ref(object));
         }
         let matching = view.render(object).into_iter().filter(|value| selected.matches(value));
-        matching.map(|value| rendered::bytes(view.table(), form, &value)).collect()
+        matching.map(|value| render_cache::bytes(view.table(), form, &value)).collect()
     };
     objects.iter().flat_map(one).collect()
 }
 
 fn made_bytes(of: table::Of, form: Form, item: &Value) -> Bytes {
-    rendered::bytes(of, form, item)
+    render_cache::bytes(of, form, item)
 }
 
 /// Returns how each item must be rendered for a response in `format`.

@@ -2,10 +2,10 @@
 //! of the request head, and malformed input is rejected rather than guessed at.
 
 use crate::kube::failure::Failure;
-use crate::kube::fields;
-use crate::kube::kinds;
-use crate::kube::table::Include;
 use axum::http::Method;
+use fairlead_kube::fields;
+use fairlead_kube::kinds;
+use fairlead_kube::table::Include;
 use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::FieldValidation;
 use percent_encoding::percent_decode_str;

@@ -100,7 +100,7 @@ fn subject(_: &State, who: &Identity, mut given: Value) -> Result<Value, Failure
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::World;
+    use crate::machine::fixtures::World;
     use crate::pki::identity::Proof;
     use fairlead_proto::internal::v1::{AccessRecord, Binding, PutAccess, access_record, command};
 

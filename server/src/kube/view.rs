@@ -7,10 +7,10 @@
 //! - A derived item never has the same name as a stored object in the same view.
 
 use crate::api::list::{Selection, bounded};
-use crate::kube::kinds;
-use crate::kube::table::Of;
+use crate::api::watch::stream::seen;
 use crate::machine::{Change, State};
-use crate::watch::stream::seen;
+use fairlead_kube::kinds;
+use fairlead_kube::table::Of;
 use fairlead_proto::manifest;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::model::{Key, ObjectRef};
@@ -242,7 +242,7 @@ impl Selected {
         Ok(Self { bases: Vec::new(), ..Self::parse(View::Slices, "", selectors)? })
     }
 
-    /// Restricts the selection to objects written after `revision` (see [`crate::api::past::since`]).
+    /// Restricts the selection to objects written after `revision` (see [`crate::api::history::since`]).
     pub fn since(&mut self, revision: u64) {
         self.bases.iter_mut().for_each(|base| base.since = revision);
     }
@@ -387,7 +387,7 @@ mod tests {
     use crate::api::list::{self, Page};
     use crate::machine::Encoded;
     use crate::machine::Snapshot;
-    use crate::machine::tests::{World, random};
+    use crate::machine::fixtures::{World, random};
     use fairlead_proto::v1::{
         Endpoint, EndpointPort, EndpointSlice, Endpoints, ObjectMeta, Service, ServiceSpec, object,
     };

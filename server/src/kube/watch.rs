@@ -1,22 +1,22 @@
 //! The `watch` verb: streams one line of JSON per event, as full objects, metadata or table rows. Watchers that use the
 //! same format share the serialized objects.
 
-use crate::api::past;
-use crate::api::watches::lost;
+use crate::api::history;
+use crate::api::watch::lost;
+use crate::api::watch::stream::{self, Lens, STREAM_BUFFER, Watcher};
 use crate::kube::Kube;
-use crate::kube::accept::Wanted;
 use crate::kube::failure::Failure;
 use crate::kube::read::{form, read_key, seconds, selected, table_of, unlisted};
-use crate::kube::rendered::{self, Form, Rendered};
+use crate::kube::render_cache::{self, Form, Rendered};
 use crate::kube::request::{Asked, Revision, Target};
-use crate::kube::table::{self, Include};
 use crate::kube::view::{Seen, Selected, View};
 use crate::machine::{Change, Snapshot};
 use crate::pki::Identity;
-use crate::watch::stream::{self, Lens, STREAM_BUFFER, Watcher};
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, header};
 use bytes::{BufMut as _, Bytes, BytesMut};
+use fairlead_kube::accept::Wanted;
+use fairlead_kube::table::{self, Include};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{EventType, Kind};
 use futures::StreamExt as _;
@@ -69,7 +69,7 @@ impl Kube {
             }
         };
         let from = self.start(asked).await?;
-        selected.since(past::since(&self.consensus.local(), who, &target.namespace));
+        selected.since(history::since(&self.consensus.local(), who, &target.namespace));
         let lens = Lines {
             selected,
             made,
@@ -134,7 +134,7 @@ impl Lines {
     }
 
     fn value(&self, kind: EventType, value: &Value) -> Bytes {
-        self.line(kind, &rendered::bytes(self.of, self.form(), value))
+        self.line(kind, &render_cache::bytes(self.of, self.form(), value))
     }
 
     /// Wraps an already serialized item in a watch event.

@@ -8,19 +8,20 @@ use crate::api::admit::{self, Admitted};
 use crate::api::answer::ObjectAnswer;
 use crate::api::authz::Verb;
 use crate::api::status;
-use crate::kube::accept::Wanted;
 use crate::kube::answer::Answer;
 use crate::kube::failure::{self, Failure};
-use crate::kube::fields::{self, By};
-use crate::kube::patch;
-use crate::kube::place::Place;
 use crate::kube::read::one;
 use crate::kube::request::{Asked, Target};
 use crate::kube::view::{self, View};
-use crate::kube::{Kube, derived, mistyped, openapi};
+use crate::kube::{Kube, derived};
 use crate::machine;
 use crate::pki::Identity;
-use crate::write::{now_ms, rfc3339};
+use crate::runtime::time::{now_ms, rfc3339};
+use fairlead_kube::accept::Wanted;
+use fairlead_kube::fields::{self, By};
+use fairlead_kube::patch;
+use fairlead_kube::schema_cursor::Place;
+use fairlead_kube::{openapi, type_errors};
 use fairlead_proto::model::{Invalid, Key, ObjectRef};
 use fairlead_proto::v1::{Kind, WriteOptions};
 use fairlead_proto::{convert, manifest};
@@ -75,7 +76,7 @@ impl Writing<'_> {
         match &refused {
             admit::Refused::Invalid(_, problems) if problems.iter().any(Invalid::is_of_type) => {
                 let place = place(self.target);
-                let why = place.and_then(|place| mistyped::first(given, place));
+                let why = place.and_then(|place| type_errors::first(given, place));
                 let why =
                     why.unwrap_or_else(|| problems.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "));
                 match self.verb {

@@ -200,6 +200,17 @@ fn at(ms: u64) -> Result<OffsetDateTime, String> {
         .map_err(|_| "the system clock is out of range; check this host's time".to_owned())
 }
 
+/// Returns the stored CAs for `purpose`, oldest generation first.
+#[must_use]
+pub fn authorities(state: &State, purpose: Purpose) -> Vec<Authority> {
+    let records = state.access(&format!("{AUTHORITIES}{}/", purpose.name()));
+    let authority = |record: &Arc<AccessRecord>| match &record.kind {
+        Some(access_record::Kind::Authority(authority)) => Some(authority.clone()),
+        _ => None,
+    };
+    records.filter_map(|(_, record)| authority(record)).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

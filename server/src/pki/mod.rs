@@ -8,8 +8,6 @@
 pub mod authority;
 pub mod files;
 pub mod identity;
-pub mod keeper;
-pub mod listener;
 
 pub use authority::{Purpose, Subject};
 pub use identity::Identity;

@@ -10,9 +10,9 @@ use crate::pki::Identity;
 use crate::raft::peers::{Peers, never_sent};
 use crate::raft::propose::DECIDED_WITHIN;
 use crate::raft::service::PeerService;
-use crate::raft::types::Logged;
 use crate::raft::{Consensus, ProposeError};
 use crate::storage::Published;
+use crate::storage::raft_types::Logged;
 use fairlead_proto::internal::v1::{
     Decision, ForwardRequest, ForwardResponse, Outcome, PeerHeader, Proposal, peer_client::PeerClient,
 };

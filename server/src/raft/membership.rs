@@ -4,9 +4,9 @@
 //! reused: a removed ID is retired in the replicated state before it leaves Raft's membership.
 
 use crate::machine::{State, members::free_id};
-use crate::raft::types::{MemberAddress, TypeConfig, member_id};
 use crate::raft::{Consensus, ProposeError, ReadError};
-use crate::write::stamp;
+use crate::runtime::time::stamp;
+use crate::storage::raft_types::{MemberAddress, TypeConfig, member_id};
 use fairlead_proto::internal::v1::{
     ManageRequest, ManageResponse, Member, MemberStatusRequest, RemoveMember, SetMember, command,
     manage_request::Change,

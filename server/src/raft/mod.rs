@@ -3,21 +3,21 @@
 //! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `types` and `network`
 //! adapt openraft, and `service` implements the peer API. Only this module and `storage` depend on openraft.
 
+mod config;
 mod drained;
+mod fast_failover;
 pub mod fence;
 mod forward;
-pub mod joined;
+mod liveness;
 pub mod membership;
 mod network;
 pub(crate) mod peers;
 mod propose;
+pub mod proposer;
 mod read;
-mod returning;
+mod rejoin;
 mod service;
 mod start;
-mod suspicion;
-mod turning;
-pub mod types;
 
 pub use propose::ProposeError;
 pub use read::ReadError;
@@ -25,24 +25,24 @@ pub use service::PeerApi;
 pub use start::{ConsensusConfig, StartError};
 
 use crate::machine::Snapshot;
+use crate::maintenance::quota;
+use crate::runtime::trace_contexts::Traced;
 use crate::storage::log_size::LogSize;
+use crate::storage::raft_types::TypeConfig;
 use crate::storage::{Held, Published, StateMachine};
-use crate::traced::Traced;
-use crate::upkeep::space;
 use fairlead_proto::internal::v1::{Member, PeerHeader, peer_client::PeerClient};
+use fast_failover::Suspicion;
 use forward::Forwarder;
+use liveness::Applying;
 use peers::Peers;
 use read::Rounds;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use suspicion::Suspicion;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
-use turning::Applying;
-use types::TypeConfig;
 
 /// [`openraft::Raft`] with Fairlead's type parameters.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -267,7 +267,7 @@ impl Consensus {
     /// Returns the free bytes on the data directory's file system, or `None` if they cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
-        space::free(&self.inner.data_dir).ok()
+        quota::free(&self.inner.data_dir).ok()
     }
 
     /// Returns the fatal failure that stopped this member, if any.

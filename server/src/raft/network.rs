@@ -1,7 +1,7 @@
 //! openraft's network layer, implemented over the `Peer` gRPC service. [`codec`] defines the encodings.
 
 use crate::raft::peers::Peers;
-use crate::raft::types::{LogId, MemberAddress, TypeConfig, Vote};
+use crate::storage::raft_types::{LogId, MemberAddress, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, codec};
 use fairlead_proto::internal::v1::{self as wire, PeerHeader, peer_client::PeerClient};
 use fairlead_proto::simulation::aside;

@@ -2,10 +2,10 @@
 //!
 //! Invariant: a request from another cluster, or addressed to another member, is rejected.
 
-use crate::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use crate::pki::Identity;
 use crate::pki::authority::peer_name;
-use crate::raft::types::MemberAddress;
+use crate::storage::raft_types::MemberAddress;
+use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::internal::v1::{PeerHeader, peer_client::PeerClient};
 use fairlead_proto::tls::Transport;
@@ -50,12 +50,6 @@ struct Peer {
     endpoint: Endpoint,
     channel: Mutex<Channel>,
     unheard: AtomicU32,
-}
-
-/// Derives the cluster fingerprint, which peer requests must carry, from the canonical initial cluster string.
-pub(crate) fn fingerprint(founding: &str) -> String {
-    let hash = Sha256::digest(founding.as_bytes());
-    hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
 }
 
 impl Peers {

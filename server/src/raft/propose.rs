@@ -6,7 +6,7 @@
 //! `LogEntryDiscarded`, which is an unknown outcome.
 
 use crate::raft::Consensus;
-use crate::raft::types::{Logged, TypeConfig};
+use crate::storage::raft_types::{Logged, TypeConfig};
 use fairlead_proto::internal::v1::{Entry, Outcome};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::trace;

@@ -1,14 +1,14 @@
 //! The `Peer` gRPC service: Raft RPCs, forwarded writes and reads, and other modules' requests between members.
 
 use crate::pki::Identity;
-use crate::pki::listener::Caller;
+use crate::raft::fast_failover::Incoming;
 use crate::raft::forward;
 use crate::raft::membership::ManageError;
 use crate::raft::peers::{Peers, REMOVED};
-use crate::raft::suspicion::Incoming;
-use crate::raft::types::TypeConfig;
 use crate::raft::{Consensus, Raft};
+use crate::storage::raft_types::TypeConfig;
 use crate::storage::{SnapshotStore, codec};
+use crate::transport::listener::Caller;
 use fairlead_proto::internal::v1::{self as wire, peer_server};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus};
 use futures::{Stream, StreamExt as _};

@@ -1,25 +1,27 @@
 //! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
-use crate::grpc;
 use crate::machine::ranges::Cidrs;
 use crate::machine::version::needed;
 use crate::machine::{MACHINE_VERSION, Snapshot, members};
-use crate::pki::listener::{Connection, Port, Security, connections};
+use crate::raft::config::raft_config;
+use crate::raft::fast_failover::Suspicion;
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
-use crate::raft::joined::Joined;
 use crate::raft::network::Network;
-use crate::raft::peers::{Peers, REMOVED, fingerprint};
+use crate::raft::peers::{Peers, REMOVED};
 use crate::raft::propose::MAX_PROPOSALS;
 use crate::raft::read::{Rounds, Waiter};
-use crate::raft::returning;
+use crate::raft::rejoin;
 use crate::raft::service::{MAX_INCOMING, PeerApi, PeerService};
-use crate::raft::suspicion::Suspicion;
-use crate::raft::types::{MemberAddress, member_id, raft_config};
 use crate::raft::{Consensus, Inner};
+use crate::runtime::time::stamp;
+use crate::storage::joined::Joined;
+use crate::storage::raft_types::fingerprint;
+use crate::storage::raft_types::{MemberAddress, member_id};
 use crate::storage::{Identity, OpenError, Storage, backup, recover};
-use crate::tracer::Tracer;
-use crate::write::stamp;
+use crate::transport::grpc;
+use crate::transport::listener::{Connection, Port, Security, connections};
+use crate::transport::trace_layer::Tracer;
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::internal::v1::{InitCluster, Member, SetMember, command, peer_server::PeerServer};
 use fairlead_proto::simulation::aside;
@@ -182,7 +184,7 @@ impl Consensus {
         }
         // A member that joined has a fresh ID, so it cannot have voted before.
         if config.joined.is_none() {
-            returning::prepare(&mut storage, &peers, &config).await?;
+            rejoin::prepare(&mut storage, &peers, &config).await?;
         }
         absent.store(storage.returning, Ordering::Release);
         let ended = storage.end_of_return();
@@ -482,7 +484,7 @@ async fn leave_if_removed(
         loop {
             tokio::time::sleep(ASK_AGAIN).await;
             if leader.borrow().is_none() {
-                returning::ask(&peers).await;
+                rejoin::ask(&peers).await;
             }
         }
     };

@@ -1,11 +1,11 @@
 //! Tests of a Raft member: disk failures, write forwarding, peer validation, fencing and machine version upgrades.
 
 use super::*;
-use crate::controller::audit;
-use crate::controller::lease::Alarms;
+use crate::controller::consistency_check;
 use crate::pki::Identity;
-use crate::pki::listener::{Port, Security, connections};
-use crate::write::stamp;
+use crate::runtime::alarms::Alarms;
+use crate::runtime::time::stamp;
+use crate::transport::listener::{Port, Security, connections};
 use fairlead_proto::internal::v1::{self as wire, command};
 use fairlead_proto::tls::Transport;
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, TransferRequest};
@@ -318,7 +318,7 @@ async fn diverged_member_is_fenced_and_cannot_restart() {
     let cancel = CancellationToken::new();
     let alarms: Vec<Arc<Alarms>> = (0..3).map(|_| Arc::default()).collect();
     for (consensus, alarms) in members.iter().zip(&alarms) {
-        tokio::spawn(audit::run(consensus.clone(), alarms.clone(), cancel.clone()));
+        tokio::spawn(consistency_check::run(consensus.clone(), alarms.clone(), cancel.clone()));
     }
     members[0].propose(stamp(member("first"), None)).await.unwrap();
     let leader = (0..3).find(|at| members[*at].is_leader()).unwrap();

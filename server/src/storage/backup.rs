@@ -8,9 +8,9 @@
 use crate::machine::Snapshot;
 use crate::machine::records::DecodeError;
 use crate::pki::Purpose;
+use crate::pki::authority::authorities;
 use crate::pki::files::Folder;
-use crate::pki::keeper::authorities;
-use crate::raft::types::{SnapshotMeta, Vote, member_id};
+use crate::storage::raft_types::{SnapshotMeta, Vote, member_id};
 use crate::storage::snapshot::{self, SnapshotFile};
 use crate::storage::{Identity, OpenError, Storage, codec};
 use fairlead_proto::internal::v1 as wire;
@@ -253,7 +253,7 @@ fn meta((term, index): (u64, u64), founders: &[(String, String)]) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::World;
+    use crate::machine::fixtures::World;
     use fairlead_proto::v1::{Namespace, ObjectMeta};
 
     fn world() -> World {

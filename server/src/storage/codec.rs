@@ -1,7 +1,9 @@
 //! Protobuf encodings of openraft's types for disk and network. They are defined here because openraft's own are not
 //! stable.
 
-use crate::raft::types::{Entry, LogId, Logged, MemberAddress, Membership, SnapshotMeta, StoredMembership, Vote};
+use crate::storage::raft_types::{
+    Entry, LogId, Logged, MemberAddress, Membership, SnapshotMeta, StoredMembership, Vote,
+};
 use fairlead_proto::internal::v1 as wire;
 use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId as _;
@@ -28,7 +30,7 @@ pub enum CodecError {
     Checksum(&'static str),
 }
 
-type LeaderId = openraft::alias::LeaderIdOf<crate::raft::types::TypeConfig>;
+type LeaderId = openraft::alias::LeaderIdOf<crate::storage::raft_types::TypeConfig>;
 
 /// Decodes a protobuf message. `what` names it in the error.
 pub fn decode<T: prost::Message + Default>(what: &'static str, bytes: &[u8]) -> Result<T, CodecError> {

@@ -1,10 +1,10 @@
 //! Loads the database into memory at startup. Unreadable data is an error and is never treated as an empty store.
 
 use crate::machine::{MACHINE_VERSION, Snapshot};
-use crate::raft::types::{Entry, LogId, StoredMembership, Vote};
 use crate::storage::log::Recent;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
+use crate::storage::raft_types::{Entry, LogId, StoredMembership, Vote};
 use crate::storage::{codec, events, keys};
 use fairlead_proto::internal::v1::{self as wire, StateRecord, state_record::Kind};
 use rocksdb::{Direction, IteratorMode, ReadOptions};

@@ -4,10 +4,10 @@
 //! Invariant: the log has no gaps. The cache holds a contiguous tail of it, and exceeds [`CACHE_BYTES`] only for
 //! entries that are not written yet. Older entries are read from disk and verified.
 
-use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::load::LoadedLog;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
+use crate::storage::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::writer::{Done, Job, Writer};
 use crate::storage::{codec, keys, load};
 use fairlead_proto::failpoint::{self, Point};

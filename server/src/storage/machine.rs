@@ -5,14 +5,14 @@
 //! the batch. The cost of a batch depends on what its entries changed, not on the size of the state.
 
 use crate::machine::{Applied, Snapshot};
-use crate::raft::types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
+use crate::runtime::trace_contexts::Traced;
 use crate::storage::events::Runs;
 use crate::storage::load::{self, LoadedState};
+use crate::storage::raft_types::{Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::snapshot::{self, SnapshotFile};
 use crate::storage::snapshot_store::{Built, SnapshotBuilder, SnapshotStore};
 use crate::storage::writer::{self, Write, Writer};
 use crate::storage::{codec, keys};
-use crate::traced::Traced;
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::internal::v1::{Outcome, Session};
 use fairlead_proto::simulation::aside;
@@ -176,7 +176,7 @@ impl StateMachine {
         if *HARMED.lock().unwrap() == Some(self.snapshots.directory()) {
             let member = Some(Member { id: 1, name: "nobody".into(), ..Member::default() });
             let command = command::Kind::SetMember(SetMember { member, join: false });
-            self.current.apply(crate::write::stamp(command, None));
+            self.current.apply(crate::runtime::time::stamp(command, None));
         }
     }
 

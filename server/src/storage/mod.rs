@@ -6,13 +6,16 @@
 
 pub mod backup;
 pub mod codec;
+pub mod disk;
 mod events;
+pub mod joined;
 pub mod keys;
 mod load;
 mod log;
 pub mod log_size;
 mod machine;
 mod open;
+pub mod raft_types;
 pub mod recover;
 mod snapshot;
 mod snapshot_store;

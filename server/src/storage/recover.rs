@@ -4,11 +4,11 @@
 //! gets a new fingerprint, so that old members cannot rejoin. The old fingerprint is saved, so that an old member that
 //! comes back is notified of its removal.
 
-use crate::raft::joined::Joined;
-use crate::raft::peers::fingerprint;
-use crate::raft::types::{Entry, MemberAddress, member_id};
 use crate::storage::backup;
+use crate::storage::joined::Joined;
 use crate::storage::open::{self, OpenError};
+use crate::storage::raft_types::fingerprint;
+use crate::storage::raft_types::{Entry, MemberAddress, member_id};
 use crate::storage::{codec, keys, load};
 use fairlead_proto::internal::v1 as wire;
 use fairlead_proto::internal::v1::log_entry::Payload;

@@ -5,7 +5,7 @@
 
 use crate::machine::Snapshot;
 use crate::machine::access::access_key;
-use crate::raft::types::SnapshotMeta;
+use crate::storage::raft_types::SnapshotMeta;
 use crate::storage::writer::{self, Write};
 use crate::storage::{codec, keys};
 use fairlead_proto::internal::v1::{self as wire, Session, StateRecord, state_record::Kind};

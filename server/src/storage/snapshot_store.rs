@@ -5,7 +5,7 @@
 //! treated as absent.
 
 use crate::machine::Snapshot;
-use crate::raft::types::{LogId, SnapshotMeta, TypeConfig};
+use crate::storage::raft_types::{LogId, SnapshotMeta, TypeConfig};
 use crate::storage::snapshot::{self, SnapshotFile};
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::simulation::aside;

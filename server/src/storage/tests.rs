@@ -5,8 +5,8 @@
 
 use super::snapshot_store::Built;
 use super::*;
-use crate::raft::types::{Entry, LogId, Logged, SnapshotMeta, TypeConfig, Vote};
-use crate::watch::history::WINDOW;
+use crate::machine::history::WINDOW;
+use crate::storage::raft_types::{Entry, LogId, Logged, SnapshotMeta, TypeConfig, Vote};
 use fairlead_proto::internal::v1 as wire;
 use fairlead_proto::v1::{Kind, Namespace, ObjectMeta, RequestId};
 use futures::TryStreamExt as _;
@@ -34,7 +34,7 @@ fn vote(term: u64) -> Vote {
 fn entry(index: u64) -> Entry {
     if index == 0 {
         let nodes: std::collections::BTreeMap<_, _> = [(7, Default::default())].into();
-        let membership = crate::raft::types::Membership::new(vec![[7].into()], nodes).unwrap();
+        let membership = crate::storage::raft_types::Membership::new(vec![[7].into()], nodes).unwrap();
         return Entry { log_id: id(0), payload: EntryPayload::Membership(membership) };
     }
     let metadata = ObjectMeta { name: format!("n{index}"), uid: format!("uid-{index}"), ..ObjectMeta::default() };

@@ -4,8 +4,8 @@
 //! ([`Writer::write_deferred`]) may be overtaken by log appends, but by nothing else. An I/O error is permanent: that
 //! job and all later ones fail, and nothing is retried.
 
-use crate::raft::types::TypeConfig;
 use crate::storage::open::Database;
+use crate::storage::raft_types::TypeConfig;
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation;

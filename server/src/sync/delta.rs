@@ -6,9 +6,9 @@
 
 use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::{Snapshot, State};
+use crate::sync::delta_cache::Stamped;
+use crate::sync::encoded_delta::Told;
 use crate::sync::item::{node_endpoint, node_item, pod_item, service_item};
-use crate::sync::stamped::Stamped;
-use crate::sync::told::Told;
 use bytes::Bytes;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{
@@ -407,7 +407,7 @@ fn of_service(service: &NamespacedName) -> ServiceEndpoints {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{self as world, World, random};
+    use crate::machine::fixtures::{self as world, World, random};
     use fairlead_proto::view::NodeView;
     use proptest::prelude::*;
 

@@ -2,7 +2,7 @@
 //! none.
 
 use crate::machine::Snapshot;
-use crate::sync::stamped::Stamped;
+use crate::sync::delta_cache::Stamped;
 use fairlead_proto::simulation::aside;
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
@@ -57,7 +57,7 @@ async fn bring_along(next: Arc<Snapshot>, to: &watch::Sender<Newest>) -> Option<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::tests::{World, service};
+    use crate::machine::fixtures::{World, service};
 
     #[tokio::test]
     async fn cache_exists_only_while_subscribed() {

@@ -1,7 +1,7 @@
 //! Proposes agents' pod status reports to Raft.
 
 use crate::pki::Identity;
-use crate::write::Writer;
+use crate::raft::proposer::Writer;
 use fairlead_proto::internal::v1::{ReportPods, ReportedPod, command};
 use fairlead_proto::v1::{PodReadiness, PodStatusReport};
 use std::time::Duration;

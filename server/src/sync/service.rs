@@ -1,10 +1,10 @@
 //! The `NodeSync` gRPC service. It bypasses tonic's codec because its responses are pre-encoded.
 
-use crate::grpc::call::Call;
-use crate::grpc::framed::{self, Sends};
-use crate::grpc::stream::Outlet;
 use crate::pki::Identity;
 use crate::sync::session::{Session, Sessions};
+use crate::transport::grpc::call::Call;
+use crate::transport::grpc::framed::{self, Sends};
+use crate::transport::grpc::stream::Outlet;
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::v1::{AgentMessage, agent_message, node_sync_server};
 use futures::FutureExt as _;

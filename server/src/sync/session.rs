@@ -3,22 +3,23 @@
 //! At most one unacknowledged delta is in flight, so changes for a slow node are coalesced instead of queued. An
 //! acknowledgement also covers all later revisions that did not affect the node.
 
-use crate::grpc::call::Call;
-use crate::grpc::framed::Framed;
-use crate::grpc::stream::Outlet;
 use crate::machine::version::HOST_NETWORKS;
-use crate::metrics::kept;
 use crate::raft::Consensus;
-use crate::seldom::seldom;
-use crate::sync::board::{Board, Word};
+use crate::raft::proposer::Writer;
+use crate::runtime::metrics::kept;
+use crate::runtime::poll_on_wake::seldom;
+use crate::runtime::time::{now_ms, rfc3339};
 use crate::sync::delta;
+use crate::sync::delta_cache::Stamped;
 use crate::sync::drift::Drifts;
 use crate::sync::host_reports::HostReports;
 use crate::sync::links::{Links, Query};
 use crate::sync::newest::Newest;
+use crate::sync::node_progress::{Board, Word};
 use crate::sync::reports::report_pods;
-use crate::sync::stamped::Stamped;
-use crate::write::{Writer, now_ms, rfc3339};
+use crate::transport::grpc::call::Call;
+use crate::transport::grpc::framed::Framed;
+use crate::transport::grpc::stream::Outlet;
 use fairlead_proto::internal::v1::{NodeUp, command};
 use fairlead_proto::model::host::MAX_ADDRESSES;
 use fairlead_proto::simulation::aside;

@@ -3,9 +3,10 @@
 use super::driver::{Target, fuzz};
 use super::requests::refused;
 use super::{tree, wire, world};
+use fairlead_kube::protobuf;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{Kind, Object};
-use fairlead_server::kube::{body, protobuf, view};
+use fairlead_server::kube::{body, view};
 use serde_json::Value;
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::driver::{Target, fuzz};
 use super::world;
 use fairlead_proto::token::JoinToken;
-use fairlead_server::dns::message::{Lack, Received, Via, View, receive, reply};
-use fairlead_server::dns::zone::Zone;
+use fairlead_server_dns::message::{Lack, Received, Via, View, receive, reply};
+use fairlead_server_dns::zone::Zone;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_server::net::xfer::Protocol;
 use serde_json::json;

@@ -5,9 +5,9 @@
 use super::bodies::shape;
 use super::driver::{Target, fuzz};
 use super::tree;
-use fairlead_server::kube::patch::{self, MAX_DEPTH, Refused, Type};
-use fairlead_server::kube::place::Place;
-use fairlead_server::kube::{kinds, openapi};
+use fairlead_kube::patch::{self, MAX_DEPTH, Refused, Type};
+use fairlead_kube::schema_cursor::Place;
+use fairlead_kube::{kinds, openapi};
 use serde_json::{Map, Value, json};
 use std::time::Duration;
 

@@ -3,15 +3,15 @@
 use super::driver::{Target, fuzz};
 use super::world;
 use axum::http::Method;
+use fairlead_kube::accept::{Endpoint, Wanted, wanted};
+use fairlead_kube::table::Include;
 use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::model::selector::{FieldSelector, LabelSelector};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{FieldValidation, Kind, Object, ObjectMeta, Service, ServiceSpec};
 use fairlead_server::api::list::{self, Page, Selection, Unlisted};
-use fairlead_server::kube::accept::{Endpoint, Wanted, wanted};
 use fairlead_server::kube::failure::Failure;
 use fairlead_server::kube::request::{self, Asked, Path, Revision, Target as RequestTarget};
-use fairlead_server::kube::table::Include;
 use fairlead_server::kube::view::{Selected, View};
 use fairlead_server::machine::Snapshot;
 use form_urlencoded::Serializer;

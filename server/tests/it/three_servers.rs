@@ -8,9 +8,9 @@ use fairlead_proto::v1::{
     ApplyRequest, DeleteRequest, Input, Kind, Namespace, ObjectMeta, UpdateRequest, WatchRequest, input,
 };
 use fairlead_server::pki::Identity;
-use fairlead_server::pki::listener::Caller;
 use fairlead_server::raft::{Consensus, ConsensusConfig, ProposeError};
-use fairlead_server::write::stamp;
+use fairlead_server::runtime::time::stamp;
+use fairlead_server::transport::listener::Caller;
 use futures::StreamExt as _;
 use std::net::TcpListener;
 use std::sync::Arc;

@@ -6,8 +6,6 @@
 use crate::plan::iptables::rule::service_flow_match;
 use std::fmt::Write as _;
 
-/// Name of the chain.
-pub const ACCEPT_CHAIN: &str = "FAIRLEAD-ACCEPT";
 /// The built-in chains that can jump to it.
 pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
 

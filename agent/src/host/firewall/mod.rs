@@ -142,7 +142,7 @@ impl Firewall {
 
     /// Checks the Services against the firewall whenever either changes.
     async fn keep_checking(&self, mut input: Input, mut changes: watch::Receiver<()>) {
-        let mut budget = crate::budget::Budget::new(PAUSE_FACTOR, CHECK_SAVINGS, Instant::now().into());
+        let mut budget = crate::kernel::time_budget::Budget::new(PAUSE_FACTOR, CHECK_SAVINGS, Instant::now().into());
         // The rules as last read, and whether they include the NAT tables.
         let mut cached: Option<(Arc<Rules>, bool)> = None;
         let mut is_stale = changes.changed().await.is_ok();

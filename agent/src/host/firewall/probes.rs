@@ -1,9 +1,9 @@
 //! Checks typical Service packets against the host's firewall rules. No packet is sent. Pure.
 
 use crate::host::conditions::{self, FIREWALL, MAX_TEXT_BYTES};
-use crate::host::network::Network;
 use crate::host::ruleset::{Blocker, Hook, Packet, Ruleset};
 use crate::host::usage::{Sample, Target, Usage};
+use crate::kernel::network::Network;
 use crate::plan::Family;
 use crate::plan::published::{PublishedPort, PublishedPorts};
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -201,8 +201,8 @@ fn join_fixes<'a>(blockers: impl Iterator<Item = &'a Blocker>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::network::tests::{host, ips};
     use crate::host::usage::tests::{facts, service};
+    use crate::kernel::network::tests::{host, ips};
 
     fn evaluate(endpoint: &str, dump: &str) -> HostCondition {
         let mut usage = Usage::default();

@@ -1,10 +1,11 @@
 //! Runs iptables and nft on the host's firewall, in the calling thread's network namespace.
 
-use crate::host::firewall::accept::{self, ACCEPT_CHAIN, BUILT_IN};
+use crate::host::firewall::accept::{self, BUILT_IN};
 use crate::host::ruleset::Ruleset;
 use crate::kernel::KernelError;
 use crate::kernel::linux::{Nftables, run};
 use crate::plan::Family;
+use crate::plan::host::ACCEPT_CHAIN;
 use std::path::Path;
 
 /// An iptables table that exists on the host. The nft and legacy backends have separate tables, and both apply.

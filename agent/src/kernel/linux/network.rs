@@ -1,9 +1,9 @@
 //! Reads and changes the host's interfaces, addresses and routes over rtnetlink (linux/rtnetlink.h, linux/if_link.h).
 
-use crate::host::network::{Address, BridgePort, Interface, Network, Route};
 use crate::kernel::linux::wire::{
     CREATE, Request, Wire, address, attribute, attributes, messages, nest, number, octets, string, within,
 };
+use crate::kernel::network::{Address, BridgePort, Interface, Network, Route};
 use crate::plan::ipvs::DEVICE;
 use ipnet::IpNet;
 use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_ROUTE};

@@ -1,12 +1,12 @@
 //! Collects the facts for `check` from the cluster as a whole and from each server directly.
 
-use crate::client::Global;
 use crate::client::check::cluster::{Certificate, Cluster, Server, differ};
 use crate::client::check::host::Skew;
 use crate::client::connect::{Link, Servers};
 use crate::client::failure::Failure;
-use fairlead_agent::reach::dial::resolve;
-use fairlead_agent::reach::dns::{Kind, Record};
+use crate::options::Global;
+use fairlead_agent::diagnostics::connectivity::dial::resolve;
+use fairlead_agent::diagnostics::connectivity::dns::{Kind, Record};
 use fairlead_proto::model::Key;
 use fairlead_proto::tls;
 use fairlead_proto::v1::access_client::AccessClient;

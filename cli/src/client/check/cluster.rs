@@ -2,8 +2,8 @@
 
 use crate::client::check::host::{Skew, skew};
 use crate::client::check::{Section, topic};
-use crate::client::duration::human;
 use crate::client::findings::Finding;
+use crate::options::duration::human;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
 use std::collections::BTreeMap;
 

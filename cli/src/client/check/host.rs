@@ -2,7 +2,7 @@
 
 use crate::client::check::{Section, topic};
 use crate::client::findings::Finding;
-use fairlead_agent::privilege::has;
+use fairlead_agent::kernel::capabilities::has;
 use std::collections::BTreeMap;
 
 const MIB: u64 = 1024 * 1024;

@@ -8,7 +8,7 @@ pub mod ask;
 pub mod cluster;
 pub mod conditions;
 pub mod host;
-pub mod look;
+pub mod host_facts;
 pub mod nodes;
 pub mod overlaps;
 

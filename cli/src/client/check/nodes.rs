@@ -1,8 +1,8 @@
 //! Evaluates each node's agent, data plane and workloads into findings. Pure.
 
 use crate::client::check::{Section, conditions, topic};
-use crate::client::duration::human;
 use crate::client::findings::{Finding, any_wrong};
+use crate::options::duration::human;
 use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
 

@@ -2,9 +2,9 @@
 //!
 //! Pure: what a cell needs beside its object is in [`Beside`].
 
-use crate::client::duration::age;
 use crate::client::kinds::Resource;
 use crate::client::output::{items, labels, number, pairs, text};
+use crate::options::duration::age;
 use fairlead_proto::v1::{Kind, NodeProgress};
 use jiff::Timestamp;
 use serde_json::Value;

@@ -1,10 +1,10 @@
 //! The `api-resources`, `version` and `completion` commands.
 
-use crate::client::Global;
 use crate::client::failure::Failure;
 use crate::client::kinds::ALL;
 use crate::client::output::{json_text, print, yaml};
 use crate::client::table::Aligner;
+use crate::options::Global;
 use clap::{Args, CommandFactory as _, ValueEnum};
 use serde_json::json;
 

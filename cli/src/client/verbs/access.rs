@@ -1,11 +1,12 @@
 //! The `token`, `cert`, `auth` and `user` commands, which manage join tokens, CAs, role bindings and user credentials.
 
+use crate::client::Session;
 use crate::client::connect::Link;
-use crate::client::duration::parse_timeout;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::table::Aligner;
-use crate::client::{Global, Session};
+use crate::options::Global;
+use crate::options::duration::parse_timeout;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::tls::{self, Credentials};
 use fairlead_proto::v1::access_client::AccessClient;
@@ -14,7 +15,7 @@ use fairlead_proto::v1::{
     DeleteTokenRequest, DeleteUserTokenRequest, IssueUserRequest, ListBindingsRequest, ListTokensRequest,
     ListUserTokensRequest, RetireAuthorityRequest, RoleBinding, RotateAuthorityRequest, UnbindRequest,
 };
-use fairlead_server::pki::keeper;
+use fairlead_server::maintenance::certificates;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -268,7 +269,7 @@ type Client = AccessClient<Link>;
 pub async fn cert(global: &Global, verb: CertVerb) -> Result<(), Failure> {
     if let CertVerb::Init { dir } = &verb {
         let servers = if global.server.is_empty() { vec!["127.0.0.1:7400".to_owned()] } else { global.server.clone() };
-        keeper::init(dir, &servers).map_err(|error| Failure::local(error.to_string()))?;
+        certificates::init(dir, &servers).map_err(|error| Failure::local(error.to_string()))?;
         return print(&format!(
             "created the CAs in {0}/ca; copy that directory to pki/ca in the data directory of each initial \
                  member, and keep no other copy\nwrote the admin client configuration to {0}/admin.yaml\n",
@@ -390,7 +391,7 @@ pub async fn user(global: &Global, verb: UserVerb) -> Result<(), Failure> {
     };
     let answer = servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
     let credentials = Credentials { ca: answer.ca, certificate: answer.certificate, key };
-    print(&keeper::client_config(("fairlead", &args.name), &target.servers, &credentials))
+    print(&certificates::client_config(("fairlead", &args.name), &target.servers, &credentials))
 }
 
 async fn user_token(global: &Global, verb: UserTokenVerb) -> Result<(), Failure> {

@@ -5,7 +5,8 @@ use super::{DryRun, Subresource};
 use crate::client::failure::Failure;
 use crate::client::files::Files;
 use crate::client::output::print;
-use crate::client::{Global, duration, programmed};
+use crate::client::programmed;
+use crate::options::{Global, duration};
 use clap::{Args, ValueEnum};
 use std::time::Duration;
 

@@ -1,12 +1,12 @@
 //! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
-use crate::client::Global;
 use crate::client::check::host::Roles;
-use crate::client::check::{Section, ask, cluster, count, host, look, nodes, overlaps, text};
+use crate::client::check::{Section, ask, cluster, count, host, host_facts, nodes, overlaps, text};
 use crate::client::failure::Failure;
 use crate::client::findings::{Level, TextOrJson};
 use crate::client::output::print;
-use crate::server;
+use crate::daemon::server;
+use crate::options::Global;
 use clap::{Args, ValueEnum};
 use fairlead_proto::v1::{DataplaneRequest, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
@@ -89,7 +89,7 @@ async fn this_host(global: &Global, args: &CheckArgs) -> Result<Vec<Section>, Fa
     let servers: Vec<IpAddr> =
         members.chain(&global.server).filter_map(|text| Some(text.parse::<SocketAddr>().ok()?.ip())).collect();
     let looked = tokio::task::spawn_blocking(move || {
-        let mut sections = host::judge(&look::look(roles, &folder, asked.map(|(_, skews)| skews)));
+        let mut sections = host::judge(&host_facts::look(roles, &folder, asked.map(|(_, skews)| skews)));
         let found = fairlead_agent::host::find_overlaps(&ranges.iter().collect::<Vec<_>>(), &servers);
         sections.push(overlaps::judge(ranges, origin, &found.map_err(|error| error.to_string())));
         sections

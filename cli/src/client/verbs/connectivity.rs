@@ -1,12 +1,13 @@
 //! The `connectivity test` command: has each node's agent connect to each Service and prints the results.
 
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
 use crate::client::findings::TextOrJson;
 use crate::client::kinds::Resource;
 use crate::client::matrix::{Matrix, Tried, counts, junit, text, to_json};
 use crate::client::output::print;
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::{Args, Subcommand};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest, Kind, NodeDataplane, ReachQuery, StatusResponse};

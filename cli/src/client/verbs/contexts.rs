@@ -1,10 +1,11 @@
 //! The `config` command: views the client configuration and switches contexts. Fields that other tools store in the
 //! file are preserved.
 
+use crate::client::config;
 use crate::client::failure::Failure;
 use crate::client::output::{print, yaml};
 use crate::client::table::Aligner;
-use crate::client::{Global, config};
+use crate::options::Global;
 use clap::Subcommand;
 use serde_json::Value;
 use std::path::Path;

@@ -3,9 +3,9 @@
 use super::expose::{Ports, parse_tcp};
 use super::manifests::{How, WriteArgs, Writing};
 use super::{Subresource, Validate};
-use crate::client::Global;
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
+use crate::options::Global;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

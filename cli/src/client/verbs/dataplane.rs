@@ -1,10 +1,10 @@
 //! The `dataplane` command: queries agents for the rules in their kernels and compares them with the desired state.
 
-use crate::client::Global;
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
 use crate::client::output::{json_text, print};
 use crate::client::table::Aligner;
+use crate::options::Global;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneFrontend, DataplaneRequest, DataplaneResponse, NodeDataplane};
 use serde_json::{Value, json};

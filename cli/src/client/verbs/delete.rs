@@ -2,12 +2,13 @@
 
 use super::watch::{Watch, until};
 use super::{DryRun, wait};
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter, Selected};
 use crate::client::files::Files;
 use crate::client::output::{Shown, print, text};
 use crate::client::targets::{self, Targets};
-use crate::client::{Global, Session, duration};
+use crate::options::{Global, duration};
 use clap::{ArgAction, Args};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;

@@ -9,7 +9,8 @@ use crate::client::fetch::{CHUNK, Filter};
 use crate::client::kinds::{ENDPOINTS, PODS, SERVICES};
 use crate::client::output::print;
 use crate::client::targets::{self, Targets};
-use crate::client::{Global, Session, duration, programmed};
+use crate::client::{Session, programmed};
+use crate::options::{Global, duration};
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{

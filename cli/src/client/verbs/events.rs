@@ -1,13 +1,13 @@
 //! The `events` command: prints the servers' recent change history as human-readable events.
 
-use crate::client::Global;
-use crate::client::duration::age;
 use crate::client::failure::Failure;
 use crate::client::fetch::event_manifest;
 use crate::client::kinds::EVENTS;
 use crate::client::output::{Format, Shown, print};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
+use crate::options::Global;
+use crate::options::duration::age;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::HistoryEvent;

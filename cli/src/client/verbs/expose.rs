@@ -1,11 +1,11 @@
 //! The `expose` command: creates a Service from a pod's labels or another Service's selector.
 
 use super::manifests::{How, WriteArgs, Writing};
-use crate::client::Global;
 use crate::client::failure::Failure;
 use crate::client::files::{Document, Files};
 use crate::client::output::{Format, Shown, items, number, pairs, text};
 use crate::client::targets::{self, Targets};
+use crate::options::Global;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::Kind;

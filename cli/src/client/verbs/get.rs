@@ -1,6 +1,7 @@
 //! The `get` command: prints objects as tables or in the format chosen with `-o`, once or as they change.
 
 use super::{sort, watch};
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter, Selected};
 use crate::client::files::Files;
@@ -9,7 +10,7 @@ use crate::client::output::{Format, Shown, labels, pairs, print, text};
 use crate::client::table::Aligner;
 use crate::client::table::rows::{Beside, cells, columns};
 use crate::client::targets::Targets;
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::Args;
 use jiff::Timestamp;
 

@@ -1,13 +1,14 @@
 //! The `history`, `diff` and `rollback` commands, which work on the past revisions of an object that servers retain.
 
+use crate::client::Session;
 use crate::client::changes::changes;
-use crate::client::duration::age;
 use crate::client::failure::Failure;
 use crate::client::output::{Format, Shown, print};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
 use crate::client::verbs::{DryRun, report, warn};
-use crate::client::{Global, Session};
+use crate::options::Global;
+use crate::options::duration::age;
 use clap::Args;
 use fairlead_proto::convert::needs::needs_address;
 use fairlead_proto::manifest;

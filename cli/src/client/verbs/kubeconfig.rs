@@ -1,9 +1,10 @@
 //! The `kubeconfig` command: converts the client configuration into a kubeconfig for the servers' HTTPS port.
 
+use crate::client::config;
 use crate::client::config::{Target, kubeconfig};
 use crate::client::failure::Failure;
 use crate::client::output::{print, yaml};
-use crate::client::{Global, config};
+use crate::options::Global;
 use clap::Args;
 use serde_json::Value;
 use std::path::PathBuf;

@@ -2,12 +2,13 @@
 //! are not lost.
 
 use super::{DryRun, report, warn};
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
 use crate::client::files::Files;
 use crate::client::output::{Format, Shown, print, text};
 use crate::client::targets::{self, Targets};
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;

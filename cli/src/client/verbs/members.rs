@@ -1,10 +1,11 @@
 //! The `member` and `operator` commands, which manage cluster membership, leadership and recovery from quorum loss.
 
+use crate::client::Session;
 use crate::client::connect::Link;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::table::Aligner;
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::Subcommand;
 use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::{DrainRequest, MemberChanged, PromoteRequest, RemoveRequest, TransferRequest};

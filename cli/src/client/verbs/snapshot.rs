@@ -1,11 +1,12 @@
 //! The `snapshot` command: saves the cluster state to a file, inspects such a file, or restores a new cluster from it.
 
+use crate::client::Session;
 use crate::client::connect::Link;
 use crate::client::failure::Failure;
 use crate::client::output::print;
-use crate::client::{Global, Session};
-use crate::server::host_name;
-use crate::settings;
+use crate::options::Global;
+use crate::options::host_name;
+use crate::options::settings;
 use clap::{Args, Subcommand};
 use fairlead_proto::v1::SaveSnapshotRequest;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;

@@ -1,10 +1,10 @@
 //! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
 
-use crate::client::Global;
-use crate::client::duration::human;
 use crate::client::failure::Failure;
 use crate::client::output::{json_text, print, yaml};
 use crate::client::table::Aligner;
+use crate::options::Global;
+use crate::options::duration::human;
 use clap::Args;
 use fairlead_proto::v1::{MemberStatus, NodeProgress, StatusResponse};
 use serde_json::{Value, json};

@@ -1,10 +1,11 @@
 //! The `trace` command: follows a packet through a node rule by rule, in both the desired rules and the kernel's actual
 //! rules.
 
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::findings::TextOrJson;
 use crate::client::output::print;
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest, Kind, TraceAnswer, TraceQuery, Traced};

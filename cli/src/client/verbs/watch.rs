@@ -5,12 +5,13 @@
 //! fails.
 
 use super::get::{GetArgs, Table};
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{self, Filter};
 use crate::client::kinds::Resource;
 use crate::client::output::{self, Format, Shown, print};
 use crate::client::targets::Targets;
-use crate::client::{Global, Session};
+use crate::options::Global;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{EventType, Kind, Object, WatchRequest, WatchResponse};
 use serde_json::json;

@@ -1,12 +1,13 @@
 //! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
 use crate::client::findings::{TextOrJson, any_wrong};
 use crate::client::kinds::Resource;
 use crate::client::output::print;
 use crate::client::why::{Facts, Why, why};
-use crate::client::{Global, Session};
+use crate::options::Global;
 use clap::Args;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, Object};

@@ -1,7 +1,7 @@
 //! Crash tests: storage recovers a prefix of the writes that includes everything acknowledged.
 
 use super::*;
-use crate::raft::types::{MemberAddress, Membership, member_id};
+use crate::storage::raft_types::{MemberAddress, Membership, member_id};
 use crate::storage::recover::recover;
 use std::collections::BTreeMap;
 

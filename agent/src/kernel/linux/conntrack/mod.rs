@@ -10,8 +10,8 @@
 
 mod table;
 
-use crate::budget::Budget;
 use crate::kernel::linux::program;
+use crate::kernel::time_budget::Budget;
 use crate::plan::Family;
 use crate::plan::flows::{Answered, Flow, Flows, Frontend};
 use crate::plan::service::Protocol;

@@ -6,11 +6,11 @@
 //!
 //! Invariant: a result that was read before a write is never used after it.
 
-use crate::host::firewall::accept::ACCEPT_CHAIN;
 use crate::kernel::KernelError;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
 use crate::plan::Family;
+use crate::plan::host::ACCEPT_CHAIN;
 use crate::plan::ipvs::Op;
 use crate::plan::ipvs::chain::{JUMPS, Table};
 use crate::plan::ipvs::set::PREFIX;

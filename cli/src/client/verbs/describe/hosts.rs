@@ -2,7 +2,6 @@
 
 use super::{joined, label_lines, optional, or_none};
 use crate::client::Session;
-use crate::client::duration::age;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
 use crate::client::jsonpath::as_text;
@@ -10,6 +9,7 @@ use crate::client::kinds::PODS;
 use crate::client::output::{Shown, items, number, text};
 use crate::client::table::Description;
 use crate::client::table::rows::roles;
+use crate::options::duration::age;
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::Value;
 

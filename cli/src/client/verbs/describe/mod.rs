@@ -5,15 +5,17 @@ mod endpoints;
 mod hosts;
 
 use super::events;
+use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{CHUNK, Filter};
 use crate::client::files::Files;
 use crate::client::kinds::SLICES;
 use crate::client::output::{Shown, items, labels, number, pairs, print, text};
+use crate::client::programmed::laggard;
 use crate::client::table::Description;
 use crate::client::table::rows::{programmed, service_endpoints};
 use crate::client::targets::Targets;
-use crate::client::{Global, Session, programmed::laggard};
+use crate::options::Global;
 use clap::{ArgAction, Args};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;

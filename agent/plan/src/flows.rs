@@ -1,0 +1,327 @@
+//! Selects the conntrack entries that a rule change makes stale. Pure, and shared by all data planes.
+//!
+//! The kernel picks a flow's endpoint once and keeps the entry for as long as packets arrive. A UDP or SCTP flow to a
+//! removed endpoint would be lost for as long as the client keeps sending (kubernetes/kubernetes#139628, #141275), and
+//! a TCP client of a dead pod would wait for minutes.
+//!
+//! Invariants:
+//! - A flow to an active or draining endpoint is never selected.
+//! - TCP flows are selected only if their frontend still exists. The pods of a deleted Service may keep running, and
+//!   their connections then survive, as in Kubernetes.
+
+use crate::service::{Backend, PortPlan, Protocol};
+use crate::{Family, NodeFacts};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+/// The protocol, address and port at which clients reach a Service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Frontend {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The destination address, or `None` for a NodePort, which matches any address.
+    pub address: Option<IpAddr>,
+    /// The destination port.
+    pub port: u16,
+}
+
+/// A condition on the source address of a flow's replies.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Answered {
+    /// Replies come from this endpoint.
+    By(SocketAddr),
+    /// Replies come from the original destination: the flow was created before any rule translated it.
+    Itself,
+    /// The flow was translated to an endpoint that is not in this set.
+    ByOthersThan(BTreeSet<SocketAddr>),
+}
+
+/// Selects conntrack entries to delete.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Flows {
+    /// The address family.
+    pub family: Family,
+    /// The original destination of the flows.
+    pub frontend: Frontend,
+    /// The required source of their replies.
+    pub answered: Answered,
+}
+
+impl Flows {
+    /// Returns the reply source address, if it is the same for all selected flows.
+    #[must_use]
+    pub fn answering(&self) -> Option<IpAddr> {
+        match &self.answered {
+            Answered::By(endpoint) => Some(endpoint.ip()),
+            Answered::Itself => self.frontend.address,
+            Answered::ByOthersThan(_) => None,
+        }
+    }
+}
+
+/// A conntrack entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flow {
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The original destination.
+    pub destination: SocketAddr,
+    /// The source of replies. Equal to `destination` if the flow was not translated.
+    pub answered_from: SocketAddr,
+}
+
+impl Answered {
+    /// Returns `true` if the reply source of `flow` satisfies this condition.
+    #[must_use]
+    pub fn fits(&self, flow: &Flow) -> bool {
+        match self {
+            Self::By(endpoint) => flow.answered_from == *endpoint,
+            Self::Itself => flow.answered_from == flow.destination,
+            Self::ByOthersThan(endpoints) => {
+                flow.answered_from != flow.destination && !endpoints.contains(&flow.answered_from)
+            }
+        }
+    }
+}
+
+/// The endpoints of one [`Frontend`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Behind {
+    /// Whether at least one endpoint accepts new flows.
+    pub serves: bool,
+    /// The endpoints whose flows must be preserved: those that accept new flows and those that are draining.
+    pub living: BTreeSet<SocketAddr>,
+}
+
+/// A map from each frontend to its endpoints.
+pub type Bindings = BTreeMap<Frontend, Behind>;
+
+/// Builds the bindings for `plans`. A frontend that several Services claim gets the endpoints of all of them.
+#[must_use]
+pub fn bindings<'a>(plans: impl IntoIterator<Item = &'a PortPlan>) -> Bindings {
+    let mut bindings = Bindings::new();
+    bind(&mut bindings, plans);
+    bindings
+}
+
+/// Adds the frontends and endpoints of `plans` to `bindings`.
+pub fn bind<'a>(bindings: &mut Bindings, plans: impl IntoIterator<Item = &'a PortPlan>) {
+    for plan in plans {
+        let mut add = |address, port, served: &[&[Backend]]| {
+            let behind = bindings.entry(Frontend { protocol: plan.protocol, address, port }).or_default();
+            behind.serves |= served.iter().any(|list| !list.is_empty());
+            behind.living.extend(plan.cluster.iter().chain(&plan.local).map(|backend| backend.address));
+            behind.living.extend(&plan.kept);
+        };
+        for ip in &plan.cluster_ips {
+            add(Some(*ip), plan.port, &[plan.internal()]);
+        }
+        for ip in plan.external_ips.iter().chain(&plan.load_balancer_ips) {
+            add(Some(*ip), plan.port, &[&plan.cluster, &plan.local]);
+        }
+        if let Some(port) = plan.node_port {
+            add(None, port, &[&plan.cluster, &plan.local]);
+        }
+    }
+}
+
+/// Returns the flows to delete when the bindings change from `old` to `new`.
+///
+/// `old` may be derived from the kernel's rules, in which case it can lack draining endpoints.
+#[must_use]
+pub fn stale(old: &Bindings, new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
+    let none = Behind::default();
+    let mut stale = Vec::new();
+    let frontends: BTreeSet<_> = old.keys().chain(new.keys()).copied().collect();
+    for frontend in frontends {
+        let tcp = frontend.protocol == Protocol::Tcp;
+        let before = old.get(&frontend).unwrap_or(&none);
+        let after = new.get(&frontend).unwrap_or(&none);
+        if !tcp || new.contains_key(&frontend) {
+            let gone = before.living.difference(&after.living);
+            stale.extend(gone.map(|endpoint| Flows { family, frontend, answered: Answered::By(*endpoint) }));
+        }
+        // Packets sent before the rules existed left untranslated entries that reach no endpoint. TCP is excluded: such
+        // a client would have given up, and a surviving connection may be to the real owner of an external address.
+        if !tcp && !before.serves && after.serves {
+            let nowhere = |frontend| Flows { family, frontend, answered: Answered::Itself };
+            stale.extend(addressed(frontend, (family, facts)).map(nowhere));
+        }
+    }
+    stale
+}
+
+/// Returns the flows to delete after a period in which the kernel was not monitored: every flow that a frontend in
+/// `new` translated to an endpoint that it no longer has.
+///
+/// [`stale_flows`] can miss these, because draining endpoints do not appear in the kernel's rules.
+#[must_use]
+pub fn strays(new: &Bindings, (family, facts): (Family, &NodeFacts)) -> Vec<Flows> {
+    let others = |(frontend, behind): (&Frontend, &Behind)| {
+        let answered = Answered::ByOthersThan(behind.living.clone());
+        let frontends = addressed(*frontend, (family, facts)).collect::<Vec<_>>();
+        frontends.into_iter().map(move |frontend| Flows { family, frontend, answered: answered.clone() })
+    };
+    new.iter().flat_map(others).collect()
+}
+
+/// Expands a frontend into frontends with concrete addresses. A NodePort yields one for each node address.
+fn addressed(frontend: Frontend, (family, facts): (Family, &NodeFacts)) -> impl Iterator<Item = Frontend> {
+    let own = facts.node_ips.iter().filter(move |ip| Family::of(**ip) == family && frontend.address.is_none());
+    frontend.address.into_iter().chain(own.copied()).map(move |ip| Frontend { address: Some(ip), ..frontend })
+}
+
+impl fmt::Display for Frontend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let protocol = self.protocol.name().to_uppercase();
+        match self.address {
+            Some(address) => write!(f, "{protocol} {}", SocketAddr::new(address, self.port)),
+            None => write!(f, "{protocol} NodePort {}", self.port),
+        }
+    }
+}
+
+impl fmt::Display for Flows {
+    /// Formats the selector as a drift description.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "flows to {}", self.frontend)?;
+        match &self.answered {
+            Answered::By(endpoint) => write!(f, " answered by {endpoint}")?,
+            Answered::Itself => f.write_str(" from before there were rules")?,
+            Answered::ByOthersThan(endpoints) => write!(f, " answered by none of its {} endpoints", endpoints.len())?,
+        }
+        f.write_str(" may be stale")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: &str = "10.244.0.1:53";
+    const B: &str = "10.244.0.2:53";
+
+    fn plan(protocol: Protocol, served: &[&str], kept: &[&str]) -> PortPlan {
+        let served = served.iter().map(|one| Backend { address: one.parse().unwrap(), weight: 1 }).collect();
+        PortPlan {
+            name: "default/dns".into(),
+            protocol,
+            port: 53,
+            cluster_ips: vec!["10.96.0.53".parse().unwrap()],
+            external_ips: Vec::new(),
+            load_balancer_ips: Vec::new(),
+            source_ranges: Vec::new(),
+            node_port: Some(30053),
+            health_check_node_port: None,
+            affinity_seconds: None,
+            scheduler: None,
+            internal_local: false,
+            external_local: false,
+            cluster: served,
+            local: Vec::new(),
+            kept: kept.iter().map(|one| one.parse().unwrap()).collect(),
+            has_endpoints: true,
+        }
+    }
+
+    fn facts() -> NodeFacts {
+        NodeFacts {
+            node_ips: vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()],
+            ..NodeFacts::default()
+        }
+    }
+
+    fn shown(flows: &[Flows]) -> Vec<String> {
+        flows.iter().map(|flows| flows.to_string().replace("flows to ", "").replace(" may be stale", "")).collect()
+    }
+
+    fn forgotten(old: &[PortPlan], new: &[PortPlan]) -> Vec<String> {
+        shown(&stale(&bindings(old), &bindings(new), (Family::V4, &facts())))
+    }
+
+    #[test]
+    fn selects_stale_flows_for_each_endpoint_transition() {
+        for protocol in [Protocol::Udp, Protocol::Sctp, Protocol::Tcp] {
+            let plan = |served: &[&str], kept: &[&str]| [plan(protocol, served, kept)];
+            let name = protocol.name().to_uppercase();
+            let by = |endpoint: &str| {
+                vec![
+                    format!("{name} NodePort 30053 answered by {endpoint}"),
+                    format!("{name} 10.96.0.53:53 answered by {endpoint}"),
+                ]
+            };
+            let tcp = protocol == Protocol::Tcp;
+            let unless_tcp = |flows: Vec<String>| if tcp { Vec::new() } else { flows };
+            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[])), by(A), "endpoint removed");
+            assert_eq!(forgotten(&plan(&[A, B], &[]), &plan(&[B], &[A])), Vec::<String>::new(), "draining");
+            assert_eq!(forgotten(&plan(&[B], &[A]), &plan(&[B], &[])), by(A), "drained");
+            assert_eq!(
+                forgotten(&plan(&[B], &[A]), &plan(&[A, B], &[])),
+                Vec::<String>::new(),
+                "draining endpoint is ready again"
+            );
+            assert_eq!(forgotten(&plan(&[A], &[]), &plan(&[], &[])), by(A), "no endpoint left");
+            assert_eq!(forgotten(&plan(&[A], &[]), &[]), unless_tcp(by(A)), "the service is deleted");
+            let early = vec![
+                format!("{name} 192.0.2.1:30053 from before there were rules"),
+                format!("{name} 10.96.0.53:53 from before there were rules"),
+            ];
+            assert_eq!(forgotten(&plan(&[], &[]), &plan(&[A], &[])), unless_tcp(early.clone()), "the first endpoint");
+            assert_eq!(forgotten(&[], &plan(&[A], &[])), unless_tcp(early), "a new service");
+            let mut moved = plan(&[A], &[]);
+            moved[0].node_port = Some(30054);
+            let mut expected = by(A)[..1].to_vec();
+            expected.push(format!("{name} 192.0.2.1:30054 from before there were rules"));
+            assert_eq!(forgotten(&plan(&[A], &[]), &moved), unless_tcp(expected), "another nodePort");
+        }
+    }
+
+    #[test]
+    fn keeps_flows_of_other_service_on_same_frontend() {
+        let mut other = plan(Protocol::Tcp, &[B], &[]);
+        other.name = "default/other".into();
+        let both = [plan(Protocol::Tcp, &[A], &[]), other.clone()];
+        assert_eq!(forgotten(&both, &[plan(Protocol::Tcp, &[], &[]), other]).len(), 2);
+        assert_eq!(forgotten(&both, &both), Vec::<String>::new());
+    }
+
+    #[test]
+    fn local_policy_without_local_endpoints_does_not_serve() {
+        let local = PortPlan { internal_local: true, ..plan(Protocol::Udp, &[A], &[]) };
+        let found = bindings([&local]);
+        let serves: Vec<bool> = found.values().map(|behind| behind.serves).collect();
+        assert_eq!(serves, [true, false], "the NodePort uses any endpoint, the ClusterIP only local ones");
+        assert!(
+            found.values().all(|behind| behind.living.len() == 1),
+            "existing flows are preserved on both frontends"
+        );
+    }
+
+    #[test]
+    fn matches_flows_by_reply_source() {
+        let flow = |to: &str, from: &str| Flow {
+            protocol: Protocol::Udp,
+            destination: to.parse().unwrap(),
+            answered_from: from.parse().unwrap(),
+        };
+        let vip = "10.96.0.53:53";
+        let by = Answered::By(A.parse().unwrap());
+        assert!(by.fits(&flow(vip, A)));
+        assert!(!by.fits(&flow(vip, B)) && !by.fits(&flow(vip, "10.244.0.1:54")));
+        assert!(Answered::Itself.fits(&flow(vip, vip)));
+        assert!(!Answered::Itself.fits(&flow(vip, A)));
+        assert!(!Answered::Itself.fits(&flow("192.0.2.1:30053", "192.0.2.1:53")), "an endpoint on the node itself");
+        let others = Answered::ByOthersThan(BTreeSet::from([A.parse().unwrap()]));
+        assert!(others.fits(&flow(vip, B)));
+        assert!(!others.fits(&flow(vip, A)));
+        assert!(!others.fits(&flow(vip, vip)), "untranslated flows are not selected");
+    }
+
+    #[test]
+    fn stray_flows_exclude_active_and_draining_endpoints() {
+        let found = strays(&bindings([&plan(Protocol::Udp, &[A], &[B])]), (Family::V4, &facts()));
+        let text = "answered by none of its 2 endpoints";
+        assert_eq!(shown(&found), [format!("UDP 192.0.2.1:30053 {text}"), format!("UDP 10.96.0.53:53 {text}")]);
+    }
+}

@@ -1,0 +1,275 @@
+//! Rule planning for iptables, using kube-proxy's chain layout, names and comments.
+//!
+//! A Service's rules consist of its own chains in the `nat` table and of entries in chains that all Services share.
+//! Entries of different Services never match the same packet, so their order is irrelevant and a single Service can be
+//! updated cheaply.
+
+pub mod bindings;
+pub mod diff;
+pub mod names;
+pub mod observed;
+pub mod parse;
+mod port;
+pub mod restore;
+pub mod rule;
+mod service;
+pub mod trace;
+
+pub use diff::Op;
+pub use names::{InvalidPrefix, Names};
+pub use observed::Observed;
+pub use rule::Rule;
+pub use service::{FamilyRules, ServiceRules, Shared};
+
+use crate::compile::{Changes, Desired};
+use crate::host::TransitGuard;
+use crate::iptables::rule::{MASQUERADE_MARK, Net, States, Target};
+use crate::plane::{Plane, Style};
+use crate::service::Protocol;
+use crate::trace::{Packet, Traced};
+use crate::{Family, NodeFacts};
+use fairlead_proto::view::ServiceView;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The iptables data plane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct IptablesPlane;
+
+/// State shared between Services: the number of them that have IPv6 rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Book {
+    v6_services: usize,
+}
+
+impl Book {
+    /// Returns `true` if rules are installed for `family`: always for IPv4, and for IPv6 only while a Service needs
+    /// them.
+    #[must_use]
+    pub fn uses(&self, family: Family) -> bool {
+        family == Family::V4 || self.v6_services > 0
+    }
+
+    /// Updates the count of IPv6 Services. Returns `false` if the IPv6 tables came into or went out of use, which
+    /// requires a full diff.
+    fn note(&mut self, changes: &Changes<IptablesPlane>) -> bool {
+        let before = self.uses(Family::V6);
+        for change in changes.values() {
+            let has_v6 = |rules: &ServiceRules| usize::from(!rules.v6.is_empty());
+            self.v6_services += change.new.as_deref().map_or(0, has_v6);
+            self.v6_services = self.v6_services.saturating_sub(change.old.as_deref().map_or(0, has_v6));
+        }
+        before == self.uses(Family::V6)
+    }
+}
+
+impl Plane for IptablesPlane {
+    type Rules = ServiceRules;
+    type Book = Book;
+    type Observed = Observed;
+    type Op = Op;
+
+    fn service(
+        view: &ServiceView,
+        (facts, zone): (&NodeFacts, &str),
+        _: (Option<&ServiceRules>, &mut Book),
+    ) -> Option<ServiceRules> {
+        Some(service::compile(view, facts, zone)).filter(|rules| !rules.v4.is_empty() || !rules.v6.is_empty())
+    }
+
+    fn step(changes: &Changes<Self>, facts: &NodeFacts, book: &mut Book) -> (Vec<Op>, bool) {
+        let complete = book.note(changes);
+        (diff::step(changes, facts), complete)
+    }
+
+    fn adopt(desired: &mut Desired<Self>, _: &Observed) {
+        let v6_services = desired.services.values().filter(|rules| !rules.v6.is_empty()).count();
+        desired.book = Book { v6_services };
+    }
+
+    fn diff(observed: &Observed, desired: &Desired<Self>, style: Style) -> Vec<Op> {
+        diff::diff(observed, desired, style)
+    }
+
+    fn strays(desired: &Desired<Self>) -> Vec<Op> {
+        diff::strays(desired)
+    }
+
+    fn uses(desired: &Desired<Self>, family: Family) -> bool {
+        desired.book.uses(family)
+    }
+
+    fn replay(observed: &mut Observed, ops: &[Op]) {
+        observed.replay(ops);
+    }
+
+    fn render(observed: &Observed, facts: &NodeFacts) -> String {
+        observed.render(&facts.names)
+    }
+
+    fn is_repair(op: &Op) -> bool {
+        !matches!(op, Op::Forget(_))
+    }
+
+    fn trace(observed: &Observed, facts: &NodeFacts, packets: &[Packet]) -> Vec<Traced> {
+        trace::trace(observed, facts, packets)
+    }
+}
+
+/// An iptables table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Table {
+    /// The `nat` table, which rewrites destinations and sources.
+    Nat,
+    /// The `filter` table, which accepts, rejects and drops packets.
+    Filter,
+}
+
+impl Table {
+    /// Returns the table's name in iptables.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Nat => "nat",
+            Self::Filter => "filter",
+        }
+    }
+}
+
+/// An iptables table in one address family. Chain names are unique within it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Space {
+    /// The address family.
+    pub family: Family,
+    /// The table.
+    pub table: Table,
+}
+
+impl Space {
+    /// All tables, in the order in which their rules are written.
+    pub const ALL: [Self; 4] = [
+        Self::new(Family::V4, Table::Filter),
+        Self::new(Family::V4, Table::Nat),
+        Self::new(Family::V6, Table::Filter),
+        Self::new(Family::V6, Table::Nat),
+    ];
+
+    /// Identifies `table` in `family`.
+    #[must_use]
+    pub const fn new(family: Family, table: Table) -> Self {
+        Self { family, table }
+    }
+}
+
+impl fmt::Display for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.family {
+            Family::V4 => f.write_str(self.table.name()),
+            Family::V6 => write!(f, "{} (IPv6)", self.table.name()),
+        }
+    }
+}
+
+/// Returns the chains whose rules do not depend on any Service.
+#[must_use]
+pub fn fixed(space: Space, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
+    let names = &facts.names;
+    match space.table {
+        Table::Nat => BTreeMap::from([
+            (names.marker(), vec![Rule::commented("fairlead keeps the chains of this prefix")]),
+            (
+                names.mark_masq(),
+                vec![Rule::default().to(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })],
+            ),
+            (names.postrouting(), postrouting(space.family, facts)),
+        ]),
+        Table::Filter => {
+            let tcp = Rule { protocol: Some(Protocol::Tcp), ..Rule::default() };
+            let reject = vec![tcp.to(Target::Reset), Rule::default().to(Target::Reject)];
+            let forward = facts.host.transit_guard(space.family).map(transit_guard).unwrap_or_default();
+            BTreeMap::from([(names.forward(), forward), (names.reject(), reject)])
+        }
+    }
+}
+
+fn postrouting(family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let masquerade = |rule: Rule| Rule { service_flow: true, ..rule }.jump(&facts.names.mark_masq());
+    let within = |net| {
+        let net = Some(Net { negated: false, net });
+        Rule { source: net, destination: net, ..Rule::commented("Service traffic within a container network") }
+    };
+    let mut rules: Vec<Rule> = facts.host.container_networks(family).map(within).map(masquerade).collect();
+    if facts.host.multihomed.contains(&family) && facts.local_cidr(family).is_none() {
+        rules.push(masquerade(Rule { source_local: true, ..Rule::commented("Service traffic from this node") }));
+    }
+    // Other programs use this bit of the packet mark too; WireGuard's default mark has it.
+    let translated = |rule: Rule| Rule { states: Some(States { dnat: true, ..States::default() }), ..rule };
+    rules.extend([
+        Rule { mark: Some((MASQUERADE_MARK, MASQUERADE_MARK, true)), ..Rule::default() }.to(Target::Return),
+        // Cleared, so that the packet is not masqueraded again if it traverses the stack once more.
+        translated(Rule::default()).to(Target::Mark { value: MASQUERADE_MARK, mask: 0 }),
+        translated(Rule::commented("kubernetes service traffic requiring SNAT")).to(Target::Masquerade),
+    ]);
+    rules
+}
+
+fn transit_guard(guard: &TransitGuard) -> Vec<Rule> {
+    let known =
+        Rule { states: Some(States { related: true, established: true, ..States::default() }), ..Rule::default() };
+    let bridged =
+        |name: &String| Rule { in_interface: Some(name.as_str().into()), same_interface: true, ..Rule::default() };
+    let passing =
+        [known, Rule { service_flow: true, ..Rule::default() }].into_iter().chain(guard.bridges.iter().map(bridged));
+    let dropped = |name: Option<&str>| Rule {
+        in_interface: name.map(Into::into),
+        ..Rule::commented("forwarding is enabled for Services only")
+    };
+    let dropping = guard.dropped_interfaces().into_iter().map(|name| dropped(name).to(Target::Drop));
+    passing.map(|rule| rule.to(Target::Return)).chain(dropping).collect()
+}
+
+/// Returns the jumps from built-in chains to Fairlead's, in insertion order. Each is inserted at the head of its chain,
+/// so the last one is evaluated first.
+#[must_use]
+pub fn jumps(space: Space, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
+    let names = &facts.names;
+    let plain = |text: &str, chain: String| Rule::commented(text).jump(&chain);
+    let new = |text: &str, chain: String| Rule {
+        states: Some(States { new: true, ..States::default() }),
+        ..plain(text, chain)
+    };
+    let portals = "kubernetes service portals";
+    let external = "kubernetes externally-visible service portals";
+    let firewall = "kubernetes load balancer firewall";
+    let in_range = |net: &IpNet| Rule {
+        destination: Some(Net { negated: false, net: *net }),
+        ..new("kubernetes cluster IPs", names.cluster_ips())
+    };
+    let ranges = facts.service_cidrs.iter().filter(|net| Family::of(net.addr()) == space.family);
+    let ranges = ranges.flat_map(|net| [("FORWARD", in_range(net)), ("OUTPUT", in_range(net))]);
+    let fixed = match space.table {
+        Table::Filter => vec![
+            ("INPUT", new(external, names.external_services())),
+            ("OUTPUT", new(external, names.external_services())),
+            ("FORWARD", new(external, names.external_services())),
+            ("INPUT", plain("kubernetes health check service ports", names.node_ports())),
+            ("FORWARD", new(portals, names.services())),
+            ("OUTPUT", new(portals, names.services())),
+            ("FORWARD", plain("kubernetes forwarding rules", names.forward())),
+            ("INPUT", new(firewall, names.firewall())),
+            ("OUTPUT", new(firewall, names.firewall())),
+            ("FORWARD", new(firewall, names.firewall())),
+        ],
+        Table::Nat => vec![
+            ("OUTPUT", plain(portals, names.services())),
+            ("PREROUTING", plain(portals, names.services())),
+            ("POSTROUTING", plain("kubernetes postrouting rules", names.postrouting())),
+        ],
+    };
+    match space.table {
+        // The catch-all jumps for the Service ranges are inserted first, so that they run after the per-Service rules.
+        Table::Filter => ranges.chain(fixed).collect(),
+        Table::Nat => fixed,
+    }
+}

@@ -1,0 +1,128 @@
+//! Pool classes. Pools that select an endpoint in the same way form a class, which has one chain and a number. The
+//! `pools` map stores the class number next to each pool's ID.
+//!
+//! Invariants: a number identifies the same class for as long as any pool may refer to it, and a class's chain is
+//! created before its first pool.
+
+use crate::nftables::set::MOST_CLASSES;
+use crate::service::Protocol;
+use std::collections::BTreeMap;
+
+/// The parameters that determine how an endpoint is selected from a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Class {
+    /// The pool's transport protocol.
+    pub protocol: Protocol,
+    /// The number of slots in the pool.
+    pub slots: u32,
+    /// Whether the slot is chosen by a hash of the source address rather than at random.
+    pub maglev: bool,
+    /// The session affinity timeout in seconds, if affinity is enabled.
+    pub affinity: Option<u32>,
+}
+
+impl Class {
+    /// Returns the name of the chain that selects endpoints for this class.
+    #[must_use]
+    pub fn chain(self) -> String {
+        let hashed = if self.maglev { "-maglev" } else { "" };
+        let plain = format!("pick-{}-{}{hashed}", self.protocol.name(), self.slots);
+        match self.affinity {
+            None => plain,
+            Some(seconds) => format!("{plain}-sticky-{seconds}"),
+        }
+    }
+
+    /// Parses a name that [`Class::chain_name`] generated.
+    #[must_use]
+    pub fn named(chain: &str) -> Option<Self> {
+        let (protocol, rest) = chain.strip_prefix("pick-")?.split_once('-')?;
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp].into_iter().find(|one| one.name() == protocol)?;
+        let (slots, affinity) = match rest.split_once("-sticky-") {
+            Some((slots, seconds)) => (slots, Some(seconds.parse().ok()?)),
+            None => (rest, None),
+        };
+        let (slots, maglev) = match slots.strip_suffix("-maglev") {
+            Some(slots) => (slots, true),
+            None => (slots, false),
+        };
+        Some(Self { protocol, slots: slots.parse().ok().filter(|slots| *slots > 0)?, maglev, affinity })
+    }
+}
+
+/// The numbers assigned to the classes of one address family.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Classes(BTreeMap<Class, u16>);
+
+impl Classes {
+    /// Returns the number of `class`, if it has one.
+    #[must_use]
+    pub fn number(&self, class: Class) -> Option<u16> {
+        self.0.get(&class).copied()
+    }
+
+    /// Returns every class with its number.
+    pub fn iter(&self) -> impl Iterator<Item = (Class, u16)> {
+        self.0.iter().map(|(class, number)| (*class, *number))
+    }
+
+    /// Assigns the lowest free number to `class`. Returns `false` if it already has one or no number is free.
+    pub fn add(&mut self, class: Class) -> bool {
+        if self.0.contains_key(&class) {
+            return false;
+        }
+        let used: std::collections::BTreeSet<u16> = self.0.values().copied().collect();
+        let Some(free) = (1..=MOST_CLASSES).find(|number| !used.contains(number)) else {
+            return false;
+        };
+        self.0.insert(class, free);
+        true
+    }
+
+    /// Assigns `class` the number that it has in the kernel. Returns `false` if the number is 0 or either is already
+    /// assigned.
+    pub fn adopt(&mut self, class: Class, number: u16) -> bool {
+        let free = number != 0 && !self.0.contains_key(&class) && !self.0.values().any(|one| *one == number);
+        if free {
+            self.0.insert(class, number);
+        }
+        free
+    }
+
+    /// Removes a class that no pool uses.
+    pub fn remove(&mut self, class: Class) {
+        self.0.remove(&class);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn class(slots: u32) -> Class {
+        Class { protocol: Protocol::Tcp, slots, maglev: false, affinity: None }
+    }
+
+    #[test]
+    fn chain_names_round_trip() {
+        let plain = class(3);
+        let maglev = Class { slots: 4_093, maglev: true, ..plain };
+        let sticky = Class { affinity: Some(10_800), ..maglev };
+        for class in [plain, maglev, sticky, Class { slots: 1_000, affinity: Some(10_800), ..plain }] {
+            assert_eq!(Class::named(&class.chain()), Some(class));
+        }
+        for other in ["pick-", "pick-tcp-0", "pick-udp-3-sticky-", "services", "pick-sctp-x", "pick-3"] {
+            assert_eq!(Class::named(other), None);
+        }
+    }
+
+    #[test]
+    fn class_numbers_are_unique() {
+        let mut classes = Classes::default();
+        assert!(classes.adopt(class(2), 1));
+        assert!(!classes.adopt(class(3), 1));
+        assert!(classes.add(class(3)));
+        assert!(!classes.add(class(3)));
+        assert_eq!(classes.number(class(3)), Some(2));
+    }
+}

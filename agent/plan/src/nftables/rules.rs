@@ -1,0 +1,335 @@
+//! Compiles one Service into the set and map elements that control load balancing, masquerading and rejection.
+//!
+//! The endpoints have already been selected in the [`PortPlan`]. The fixed rules of the table look up these elements.
+
+use crate::nftables::class::{Class, Classes};
+use crate::nftables::pool::{Pool, evolve, maglev, shares};
+use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
+use crate::service::{Backend, PortPlan, ports};
+use crate::{Family, NodeFacts};
+use fairlead_proto::model::annotations::Scheduler;
+use fairlead_proto::view::ServiceView;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// The set and map elements of one family, as (set, key) → data.
+pub type Elements = BTreeMap<(Set, Bytes), Bytes>;
+
+/// A Service port and its endpoint pools.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Port {
+    /// The plan that the pools were built from.
+    pub plan: PortPlan,
+    /// The pool for traffic under the `Cluster` policy.
+    pub cluster: Option<Pool>,
+    /// The pool of this node's endpoints, for traffic under the `Local` policy.
+    pub local: Option<Pool>,
+}
+
+/// The compiled ports of one Service, by address family.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Rules {
+    /// The IPv4 ports.
+    pub v4: Vec<Port>,
+    /// The IPv6 ports.
+    pub v6: Vec<Port>,
+}
+
+/// [`Rules`] encoded to about a tenth of their size. A node stores the rules of every Service but rarely reads them.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Packed(Box<[u8]>);
+
+impl Packed {
+    /// Decodes the rules.
+    #[must_use]
+    pub fn unpack(&self) -> Rules {
+        // Cannot fail: the bytes are always an encoded `Rules`.
+        postcard::from_bytes(&self.0).unwrap_or_default()
+    }
+}
+
+impl From<&Rules> for Packed {
+    fn from(rules: &Rules) -> Self {
+        // Cannot fail: every field of `Rules` is serializable.
+        Self(postcard::to_allocvec(rules).unwrap_or_default().into_boxed_slice())
+    }
+}
+
+impl fmt::Debug for Packed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.unpack().fmt(f)
+    }
+}
+
+/// Allocates pool IDs in rotation, so that a freed ID is reused as late as possible. A packet that read the ID just
+/// before it was freed must not find another Service's endpoints.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Numbers {
+    used: std::collections::BTreeSet<u32>,
+    last: u32,
+}
+
+impl Numbers {
+    /// Allocates a free ID, or returns `None` if all are in use.
+    pub fn give(&mut self) -> Option<u32> {
+        if self.used.len() >= POOL_MASK as usize {
+            return None;
+        }
+        loop {
+            self.last = if self.last >= POOL_MASK { 1 } else { self.last + 1 };
+            if self.used.insert(self.last) {
+                return Some(self.last);
+            }
+        }
+    }
+
+    /// Makes allocation continue after `id`, unless it is already past it.
+    pub fn go_past(&mut self, id: u32) {
+        self.last = self.last.max(id.min(POOL_MASK));
+    }
+
+    /// Reserves an ID that is in use in the kernel. Returns `false` if it is invalid or already reserved.
+    pub fn take(&mut self, id: u32) -> bool {
+        id != 0 && id <= POOL_MASK && self.used.insert(id)
+    }
+
+    /// Releases `id` for later reuse.
+    pub fn free(&mut self, id: u32) {
+        self.used.remove(&id);
+    }
+}
+
+impl Rules {
+    /// Compiles one Service, reusing the pool IDs and slot positions of its `old` rules.
+    #[must_use]
+    pub fn compile(
+        view: &ServiceView,
+        (facts, zone): (&NodeFacts, &str),
+        old: Option<&Self>,
+        numbers: &mut Numbers,
+    ) -> Self {
+        let mut of = |family| {
+            let plans = ports(view, facts, (zone, family));
+            let before = old.map_or(&[][..], |old| old.family(family));
+            plans.into_iter().map(|plan| Port::place(plan, before, numbers)).collect()
+        };
+        Self { v4: of(Family::V4), v6: of(Family::V6) }
+    }
+
+    /// Returns the ports of `family`.
+    #[must_use]
+    pub fn family(&self, family: Family) -> &[Port] {
+        match family {
+            Family::V4 => &self.v4,
+            Family::V6 => &self.v6,
+        }
+    }
+
+    /// Returns the ports of `family` for modification.
+    pub fn family_mut(&mut self, family: Family) -> &mut Vec<Port> {
+        match family {
+            Family::V4 => &mut self.v4,
+            Family::V6 => &mut self.v6,
+        }
+    }
+
+    /// Returns `true` if the Service has no ports in either family.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.v4.is_empty() && self.v6.is_empty()
+    }
+
+    /// Returns the pools of both families.
+    pub fn pools(&self) -> impl Iterator<Item = &Pool> {
+        self.v4.iter().chain(&self.v6).flat_map(|port| port.cluster.iter().chain(&port.local))
+    }
+
+    /// Returns the pools of both families for modification.
+    pub fn pools_mut(&mut self) -> impl Iterator<Item = &mut Pool> {
+        self.v4.iter_mut().chain(&mut self.v6).flat_map(|port| port.cluster.iter_mut().chain(&mut port.local))
+    }
+
+    /// Returns the Service's set and map elements in `family`.
+    #[must_use]
+    pub fn elements(&self, family: Family, (facts, classes): (&NodeFacts, &Classes)) -> Elements {
+        let mut elements = Elements::new();
+        for port in self.family(family) {
+            port.elements(facts, classes, &mut elements);
+        }
+        elements
+    }
+
+    /// Returns the class of each pool in `family`.
+    pub fn classes(&self, family: Family) -> impl Iterator<Item = Class> {
+        self.family(family).iter().flat_map(Port::classes)
+    }
+}
+
+impl Port {
+    fn place(plan: PortPlan, before: &[Self], numbers: &mut Numbers) -> Self {
+        // A different affinity setting needs a new pool: the affinity entries of the old pool do not apply to it.
+        let same = |port: &&Self| {
+            let key = |plan: &PortPlan| (plan.name.clone(), plan.protocol, plan.affinity_seconds);
+            key(&port.plan) == key(&plan)
+        };
+        let old = before.iter().find(same);
+        let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
+            if endpoints.is_empty() {
+                return None;
+            }
+            let id = old.map(|pool| pool.id).or_else(|| numbers.give())?;
+            let before = old.map_or(&[][..], |pool| &pool.slots);
+            let slots = if is_maglev(&plan) { maglev(endpoints) } else { evolve(before, &shares(endpoints)) };
+            Some(Pool { id, slots })
+        };
+        let cluster = pool(old.and_then(|old| old.cluster.as_ref()), &plan.cluster);
+        let local = pool(old.and_then(|old| old.local.as_ref()), &plan.local);
+        Self { plan, cluster, local }
+    }
+
+    fn classes(&self) -> impl Iterator<Item = Class> {
+        self.cluster.iter().chain(&self.local).map(|pool| self.class(pool))
+    }
+
+    fn class(&self, pool: &Pool) -> Class {
+        Class {
+            protocol: self.plan.protocol,
+            maglev: is_maglev(&self.plan),
+            slots: u32::try_from(pool.slots.len()).unwrap_or(u32::MAX),
+            affinity: self.plan.affinity_seconds,
+        }
+    }
+
+    fn elements(&self, facts: &NodeFacts, classes: &Classes, elements: &mut Elements) {
+        for pool in self.cluster.iter().chain(&self.local) {
+            self.pool(pool, classes, elements);
+        }
+        self.cluster_ips(elements);
+        for ip in self.plan.external_ips.iter().chain(&self.plan.load_balancer_ips) {
+            let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
+            self.outside(&key, &Door::ADDRESS, elements);
+        }
+        if let Some(port) = self.plan.node_port {
+            self.outside(&Bytes::node_port(self.plan.protocol, port), &Door::NODE_PORT, elements);
+        }
+        if !self.plan.source_ranges.is_empty() && self.plan.has_endpoints {
+            self.guard(facts, elements);
+        }
+    }
+
+    fn pool(&self, pool: &Pool, classes: &Classes, elements: &mut Elements) {
+        let Some(class) = classes.number(self.class(pool)) else {
+            return;
+        };
+        let word = u32::from(class) << CLASS_SHIFT | pool.id;
+        elements.insert((Set::Pools, Bytes::number(pool.id)), Bytes::number(word));
+        for (slot, endpoint) in (0..).zip(&pool.slots) {
+            elements
+                .insert((Set::Endpoints(self.plan.protocol), Bytes::slot(pool.id, slot)), Bytes::endpoint(*endpoint));
+            let pair = Bytes::address(endpoint.ip()).from_net(endpoint.ip().into());
+            elements.insert((Set::Hairpins, pair), Bytes::none());
+        }
+        if let Some(seconds) = self.plan.affinity_seconds {
+            elements.insert((Set::Sticky(seconds), Bytes::number(pool.id)), Bytes::none());
+        }
+    }
+
+    fn cluster_ips(&self, elements: &mut Elements) {
+        let pool = if self.plan.internal_local { &self.local } else { &self.cluster };
+        for ip in &self.plan.cluster_ips {
+            let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
+            elements.insert((Set::ClusterIps, Bytes::address(*ip)), Bytes::none());
+            match pool {
+                Some(pool) => elements.insert((Set::Frontends, key), Bytes::number(pool.id)),
+                None => elements.insert((self.refusal(self.plan.internal_local, &Door::ADDRESS), key), Bytes::none()),
+            };
+        }
+    }
+
+    /// Adds the elements of an external IP, load-balancer IP or NodePort.
+    fn outside(&self, key: &Bytes, door: &Door, elements: &mut Elements) {
+        let mut put = |set, data| elements.insert((set, key.clone()), data);
+        if let Some(pool) = &self.cluster {
+            put(door.anyone, Bytes::number(pool.id));
+        }
+        if !self.plan.external_local {
+            if self.cluster.is_some() {
+                put(door.masqueraded, Bytes::none());
+            } else {
+                put(door.rejected, Bytes::none());
+            }
+            return;
+        }
+        put(door.local_policy, Bytes::none());
+        match &self.local {
+            Some(pool) => put(door.outside, Bytes::number(pool.id)),
+            None => put(self.refusal(true, door), Bytes::none()),
+        };
+    }
+
+    /// Returns the set for a frontend with no eligible endpoint. Traffic is rejected if the Service has no endpoints at
+    /// all. If only the `Local` policy excludes them, it is dropped instead, because a retry may reach a node that has
+    /// one.
+    fn refusal(&self, local: bool, door: &Door) -> Set {
+        if local && self.plan.has_endpoints { door.dropped } else { door.rejected }
+    }
+
+    fn guard(&self, facts: &NodeFacts, elements: &mut Elements) {
+        let ranges = &self.plan.source_ranges;
+        let node = ranges.iter().any(|net| facts.node_ips.iter().any(|ip| net.contains(ip)));
+        for ip in &self.plan.load_balancer_ips {
+            let key = Bytes::frontend(*ip, self.plan.protocol, self.plan.port);
+            // If the node is an allowed source, its own connections may have the load-balancer IP as their source.
+            let own = node.then(|| IpNet::from(*ip));
+            for net in ranges.iter().copied().chain(own) {
+                elements.insert((Set::Ranges(net.prefix_len()), key.from_net(net)), Bytes::none());
+            }
+            elements.insert((Set::Guarded, key), Bytes::none());
+        }
+        if let Some(port) = self.plan.node_port {
+            let key = Bytes::node_port(self.plan.protocol, port);
+            for net in ranges {
+                elements.insert((Set::NodePortRanges(net.prefix_len()), key.from_net(*net)), Bytes::none());
+            }
+            elements.insert((Set::GuardedNodePorts, key), Bytes::none());
+        }
+    }
+}
+
+/// Returns `true` if the port uses Maglev hashing. The table then dictates the slot positions, so they must not be
+/// rearranged.
+#[must_use]
+pub fn is_maglev(plan: &PortPlan) -> bool {
+    plan.scheduler == Some(Scheduler::Maglev)
+}
+
+/// The sets and maps for one kind of frontend: an address and port, or a NodePort.
+struct Door {
+    anyone: Set,
+    outside: Set,
+    masqueraded: Set,
+    local_policy: Set,
+    rejected: Set,
+    dropped: Set,
+}
+
+impl Door {
+    const ADDRESS: Self = Self {
+        anyone: Set::Frontends,
+        outside: Set::Outside,
+        masqueraded: Set::Masqueraded,
+        local_policy: Set::LocalPolicy,
+        rejected: Set::Rejected,
+        dropped: Set::Dropped,
+    };
+    const NODE_PORT: Self = Self {
+        anyone: Set::NodePorts,
+        outside: Set::OutsideNodePorts,
+        masqueraded: Set::MasqueradedNodePorts,
+        local_policy: Set::LocalPolicyNodePorts,
+        rejected: Set::RejectedNodePorts,
+        dropped: Set::DroppedNodePorts,
+    };
+}

@@ -1,0 +1,77 @@
+//! Ports that a container engine publishes on the host.
+//!
+//! The kernel translates a connection's destination only once. A Service rule that led to the host's port would therefore
+//! never reach the engine's own rule, so on the container's node the Service leads to the container itself.
+
+use crate::Family;
+use crate::service::Protocol;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+/// A port of the host that leads to one address of a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct PublishedPort {
+    /// Transport protocol.
+    pub protocol: Protocol,
+    /// The host address that it is bound to; `None` means every address in the container address's family.
+    pub host_address: Option<IpAddr>,
+    /// Port on the host.
+    pub host_port: u16,
+    /// Address and port in the container.
+    pub container: SocketAddr,
+}
+
+/// Published ports, indexed by their host side.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PublishedPorts(BTreeMap<(Family, Protocol, Option<IpAddr>, u16), SocketAddr>);
+
+impl PublishedPorts {
+    /// Returns the container address for `endpoint`, if it is a published port on one of the `host` addresses.
+    #[must_use]
+    pub fn container(&self, protocol: Protocol, endpoint: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
+        let get = |address| self.0.get(&(Family::of(endpoint.ip()), protocol, address, endpoint.port())).copied();
+        get(Some(endpoint.ip())).or_else(|| get(None)).filter(|_| host.contains(&endpoint.ip()))
+    }
+}
+
+impl FromIterator<PublishedPort> for PublishedPorts {
+    /// The first of several entries for one host port wins.
+    fn from_iter<I: IntoIterator<Item = PublishedPort>>(ports: I) -> Self {
+        let mut index = BTreeMap::new();
+        for port in ports {
+            let key = (Family::of(port.container.ip()), port.protocol, port.host_address, port.host_port);
+            index.entry(key).or_insert(port.container);
+        }
+        Self(index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resolves_only_matching_host_address_family_and_protocol() {
+        let port = |host_address: Option<&str>, host_port, container: &str| PublishedPort {
+            protocol: Protocol::Tcp,
+            host_address: host_address.map(|ip| ip.parse().unwrap()),
+            host_port,
+            container: container.parse().unwrap(),
+        };
+        let ports = PublishedPorts::from_iter([
+            port(None, 8080, "172.17.0.2:80"),
+            port(Some("192.0.2.1"), 9090, "172.17.0.3:80"),
+        ]);
+        let host = ["10.0.0.11", "192.0.2.1", "fd00::11"].map(|ip| ip.parse().unwrap());
+        let find = |protocol, endpoint: &str| {
+            ports.container(protocol, endpoint.parse().unwrap(), &host).map(|container| container.to_string())
+        };
+        assert_eq!(find(Protocol::Tcp, "10.0.0.11:8080").as_deref(), Some("172.17.0.2:80"));
+        assert_eq!(find(Protocol::Tcp, "192.0.2.1:9090").as_deref(), Some("172.17.0.3:80"));
+        for other in ["10.0.0.12:8080", "10.0.0.11:9090", "[fd00::11]:8080"] {
+            assert_eq!(find(Protocol::Tcp, other), None, "{other}");
+        }
+        assert_eq!(find(Protocol::Udp, "10.0.0.11:8080"), None);
+    }
+}

@@ -1,0 +1,363 @@
+//! The data-plane-independent plan for a Service: its addresses, and the endpoints that each kind of traffic may reach.
+//!
+//! Endpoint selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and
+//! KEP-4444 for traffic distribution). Invalid input, such as port 0 or an unparsable address, is skipped.
+
+use crate::{Family, NodeFacts};
+use fairlead_proto::model::annotations::{self, Scheduler};
+use fairlead_proto::v1::{Endpoint, ServiceItem, ServicePort};
+use fairlead_proto::view::ServiceView;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+/// A transport protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Protocol {
+    /// TCP.
+    Tcp,
+    /// UDP.
+    Udp,
+    /// SCTP.
+    Sctp,
+}
+
+impl Protocol {
+    /// Parses a Kubernetes protocol name. An empty string means TCP.
+    #[must_use]
+    pub fn from_kubernetes(text: &str) -> Option<Self> {
+        match text {
+            "" | "TCP" => Some(Self::Tcp),
+            "UDP" => Some(Self::Udp),
+            "SCTP" => Some(Self::Sctp),
+            _ => None,
+        }
+    }
+
+    /// Returns the lowercase name used in rules and chain-name hashes.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Tcp => "tcp",
+            Self::Udp => "udp",
+            Self::Sctp => "sctp",
+        }
+    }
+}
+
+/// An endpoint and its share of new connections, relative to the other endpoints in its list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Backend {
+    /// The endpoint's address and port.
+    pub address: SocketAddr,
+    /// The weight, at least 1. The weights in a list are divided by their greatest common divisor, so equal weights are
+    /// all 1.
+    pub weight: u32,
+}
+
+/// The plan for one Service port in one address family.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PortPlan {
+    /// `namespace/name`, or `namespace/name:port` for a named port. Chain names are hashed from this.
+    pub name: String,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The Service port, used with the ClusterIPs, external IPs and load-balancer IPs.
+    pub port: u16,
+    /// ClusterIPs of this family, except those that conflict with the host's networks.
+    pub cluster_ips: Vec<IpAddr>,
+    /// External IPs of this family.
+    pub external_ips: Vec<IpAddr>,
+    /// Load-balancer IPs of this family.
+    pub load_balancer_ips: Vec<IpAddr>,
+    /// The source ranges allowed to reach the load-balancer IPs and the NodePort. Empty allows all sources.
+    pub source_ranges: Vec<IpNet>,
+    /// The NodePort, if any.
+    pub node_port: Option<u16>,
+    /// The port on which load balancers check whether a node has local endpoints, if any.
+    pub health_check_node_port: Option<u16>,
+    /// The session affinity timeout in seconds, if affinity is enabled.
+    pub affinity_seconds: Option<u32>,
+    /// The load-balancing algorithm, if the Service's annotation selects one.
+    pub scheduler: Option<Scheduler>,
+    /// Whether `internalTrafficPolicy` is `Local`: ClusterIP traffic reaches only this node's endpoints.
+    pub internal_local: bool,
+    /// Whether `externalTrafficPolicy` is `Local`: external traffic reaches only this node's endpoints.
+    pub external_local: bool,
+    /// The active endpoints for traffic under the `Cluster` policy.
+    pub cluster: Vec<Backend>,
+    /// The active endpoints on this node, for traffic under the `Local` policy.
+    pub local: Vec<Backend>,
+    /// The draining endpoints, which get no new connections but keep their existing ones. These are the unselected
+    /// endpoints that are still serving (terminating ones, for example) and, for TCP, also those that are not.
+    /// Endpoints on a node whose lease has expired are excluded.
+    pub kept: Vec<SocketAddr>,
+    /// Whether the port has a usable endpoint on any node, even if the traffic policy excludes it from both lists.
+    pub has_endpoints: bool,
+}
+
+impl PortPlan {
+    /// Returns `true` if the port has a NodePort, an external IP or a load-balancer IP.
+    #[must_use]
+    pub fn is_external(&self) -> bool {
+        self.node_port.is_some() || !self.external_ips.is_empty() || !self.load_balancer_ips.is_empty()
+    }
+
+    /// Returns the endpoints that receive ClusterIP traffic.
+    #[must_use]
+    pub fn internal(&self) -> &[Backend] {
+        if self.internal_local { &self.local } else { &self.cluster }
+    }
+
+    /// Returns the endpoints that receive traffic from outside the cluster.
+    #[must_use]
+    pub fn outside(&self) -> &[Backend] {
+        if self.external_local { &self.local } else { &self.cluster }
+    }
+}
+
+/// The local node's name and zone, used to select nearby endpoints.
+#[derive(Clone, Copy, Debug)]
+pub struct Place<'a> {
+    /// The node's name.
+    pub node: &'a str,
+    /// The node's zone; empty if unknown.
+    pub zone: &'a str,
+}
+
+/// Plans every port of `service` in one family. Returns nothing if the Service has no ClusterIP in that family.
+#[must_use]
+pub fn ports(service: &ServiceView, facts: &NodeFacts, (zone, family): (&str, Family)) -> Vec<PortPlan> {
+    let item = &service.item();
+    let mut cluster_ips = addresses(&item.cluster_ips, family);
+    if cluster_ips.is_empty() {
+        return Vec::new();
+    }
+    cluster_ips.retain(|ip| !facts.host.conflicts_with(*ip, serves_dns(item)));
+    let place = Place { node: &facts.node_name, zone };
+    let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
+    let mut ports = Vec::new();
+    for port in &item.ports {
+        let (Some(protocol), Some(number)) = (Protocol::from_kubernetes(&port.protocol), number(port.port)) else {
+            continue;
+        };
+        let mut plan = PortPlan {
+            name: port_name(item, port),
+            protocol,
+            port: number,
+            cluster_ips: cluster_ips.clone(),
+            external_ips: free(&item.external_ips, (protocol, number), (facts, family)),
+            load_balancer_ips: free(&item.load_balancer_ips, (protocol, number), (facts, family)),
+            source_ranges: source_ranges(item, family),
+            node_port: node_port(item, port),
+            health_check_node_port: u16::try_from(item.health_check_node_port).ok().filter(|port| *port != 0),
+            affinity_seconds: (item.affinity_seconds > 0).then_some(item.affinity_seconds),
+            scheduler: item.annotations.get(annotations::SCHEDULER).and_then(|name| Scheduler::named(name)),
+            internal_local: item.internal_local,
+            external_local: item.external_local,
+            cluster: Vec::new(),
+            local: Vec::new(),
+            kept: Vec::new(),
+            has_endpoints: false,
+        };
+        choose(&mut plan, &backends(&endpoints, port, facts, family), (place, &item.traffic_distribution));
+        ports.push(plan);
+    }
+    ports
+}
+
+/// Returns `true` if the Service has port 53, so that a host may use its ClusterIP as a DNS resolver.
+#[must_use]
+pub fn serves_dns(item: &ServiceItem) -> bool {
+    item.ports.iter().any(|port| port.port == 53)
+}
+
+/// Returns `namespace/name`, followed by `:port` if the port is named.
+#[must_use]
+pub fn port_name(item: &ServiceItem, port: &ServicePort) -> String {
+    if port.name.is_empty() {
+        format!("{}/{}", item.namespace, item.name)
+    } else {
+        format!("{}/{}:{}", item.namespace, item.name, port.name)
+    }
+}
+
+/// Returns the endpoints that serve `port`, keyed by address. A published port of this host is replaced by its
+/// container's address.
+fn backends<'a>(
+    endpoints: &'a [Endpoint],
+    port: &ServicePort,
+    facts: &NodeFacts,
+    family: Family,
+) -> BTreeMap<SocketAddr, &'a Endpoint> {
+    let protocol = Protocol::from_kubernetes(&port.protocol);
+    let mut found: BTreeMap<SocketAddr, &Endpoint> = BTreeMap::new();
+    for endpoint in endpoints {
+        // Skip addresses that no host can have: some data planes would reject the whole update.
+        let address = endpoint.address.parse::<IpAddr>().ok();
+        let Some(address) = address.filter(|address| !address.is_unspecified() && !address.is_multicast()) else {
+            continue;
+        };
+        let serves = endpoint
+            .ports
+            .iter()
+            .find(|one| one.name == port.name && Protocol::from_kubernetes(&one.protocol) == protocol);
+        let Some(target) = serves.and_then(|one| number(one.port)).filter(|_| Family::of(address) == family) else {
+            continue;
+        };
+        let address = SocketAddr::new(address, target);
+        let container =
+            protocol.and_then(|protocol| facts.host.published.container(protocol, address, &facts.node_ips));
+        // Host-network pods can share an address and port. Use the one that is most eligible for traffic.
+        let slot = found.entry(container.unwrap_or(address)).or_insert(endpoint);
+        if rank(endpoint) > rank(slot) {
+            *slot = endpoint;
+        }
+    }
+    found
+}
+
+/// Ranks an endpoint's eligibility for new connections: 2 if ready, 1 if usable as a fallback, otherwise 0.
+fn rank(endpoint: &Endpoint) -> u8 {
+    match weight(endpoint) {
+        0 => 0,
+        _ if endpoint.ready => 2,
+        _ => u8::from(is_fallback(endpoint)),
+    }
+}
+
+/// Returns the endpoint's weight, 1 by default. An endpoint with weight 0 gets no new connections.
+fn weight(endpoint: &Endpoint) -> u32 {
+    endpoint.weight.unwrap_or(1)
+}
+
+/// Converts endpoints to [`Backend`]s, dividing the weights by their greatest common divisor.
+fn weighted<'a>(endpoints: impl Iterator<Item = (&'a SocketAddr, &'a &'a Endpoint)>) -> Vec<Backend> {
+    let mut list: Vec<Backend> =
+        endpoints.map(|(address, endpoint)| Backend { address: *address, weight: weight(endpoint) }).collect();
+    let divisor = list.iter().fold(0, |divisor, backend| gcd(divisor, backend.weight)).max(1);
+    list.iter_mut().for_each(|backend| backend.weight /= divisor);
+    // These lists are numerous and long-lived, so spare capacity adds up.
+    list.shrink_to_fit();
+    list
+}
+
+fn gcd(mut one: u32, mut other: u32) -> u32 {
+    while other != 0 {
+        (one, other) = (other, one % other);
+    }
+    one
+}
+
+/// Returns `true` if the endpoint is terminating but still serving. Such endpoints are used only if none is ready.
+fn is_fallback(endpoint: &Endpoint) -> bool {
+    endpoint.serving && endpoint.terminating
+}
+
+/// Fills in the endpoint lists of `plan` according to its traffic policies and traffic distribution.
+fn choose(plan: &mut PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>, (place, distribution): (Place<'_>, &str)) {
+    let pick = |wanted: &dyn Fn(&Endpoint) -> bool| -> Vec<Backend> {
+        weighted(backends.iter().filter(|(_, endpoint)| weight(endpoint) > 0 && wanted(endpoint)))
+    };
+    let external = plan.is_external();
+    plan.has_endpoints = backends.values().any(|endpoint| rank(endpoint) > 0);
+    if !plan.internal_local || external {
+        plan.cluster = preferred(backends, (place, distribution)).unwrap_or_else(|| pick(&|endpoint| endpoint.ready));
+        if plan.cluster.is_empty() {
+            plan.cluster = pick(&is_fallback);
+        }
+    }
+    if plan.internal_local || (plan.external_local && external) {
+        let here = |endpoint: &Endpoint| endpoint.node_name == place.node;
+        plan.local = pick(&|endpoint| endpoint.ready && here(endpoint));
+        if plan.local.is_empty() {
+            plan.local = pick(&|endpoint| is_fallback(endpoint) && here(endpoint));
+        }
+    }
+    plan.kept = kept(plan, backends);
+}
+
+fn kept(plan: &PortPlan, backends: &BTreeMap<SocketAddr, &Endpoint>) -> Vec<SocketAddr> {
+    let chosen: BTreeSet<SocketAddr> = plan.cluster.iter().chain(&plan.local).map(|one| one.address).collect();
+    let lives = |endpoint: &Endpoint| !endpoint.lost && (endpoint.serving || plan.protocol == Protocol::Tcp);
+    let kept = backends.iter().filter(|(address, endpoint)| lives(endpoint) && !chosen.contains(address));
+    kept.map(|(address, _)| *address).collect()
+}
+
+/// Returns the ready endpoints that `spec.trafficDistribution` prefers, or `None` if there is no preference or no such
+/// endpoint.
+fn preferred(
+    backends: &BTreeMap<SocketAddr, &Endpoint>,
+    (place, distribution): (Place<'_>, &str),
+) -> Option<Vec<Backend>> {
+    let pick = |wanted: &dyn Fn(&Endpoint) -> bool| -> Option<Vec<Backend>> {
+        let list = weighted(backends.iter().filter(|(_, endpoint)| rank(endpoint) == 2 && wanted(endpoint)));
+        (!list.is_empty()).then_some(list)
+    };
+    let zone = |endpoint: &Endpoint| !place.zone.is_empty() && endpoint.zone == place.zone;
+    let node = |endpoint: &Endpoint| endpoint.node_name == place.node;
+    match distribution {
+        "PreferSameNode" => pick(&node).or_else(|| pick(&zone)),
+        "PreferClose" | "PreferSameZone" => pick(&zone),
+        _ => None,
+    }
+}
+
+fn addresses(texts: &[String], family: Family) -> Vec<IpAddr> {
+    let mut addresses: Vec<IpAddr> =
+        texts.iter().filter_map(|text| text.parse().ok()).filter(|address| Family::of(*address) == family).collect();
+    addresses.sort();
+    addresses.dedup();
+    addresses.shrink_to_fit();
+    addresses
+}
+
+/// Parses external addresses and removes those that a Service may not claim: addresses in a Service range, which are
+/// reserved for ClusterIPs, and the address and TCP port of a server.
+fn free(texts: &[String], (protocol, port): (Protocol, u16), (facts, family): (&NodeFacts, Family)) -> Vec<IpAddr> {
+    let mut free = addresses(texts, family);
+    free.retain(|address| {
+        let is_server = protocol == Protocol::Tcp && facts.servers.contains(&SocketAddr::new(*address, port));
+        !is_server && !facts.service_cidrs.iter().any(|range| range.contains(address))
+    });
+    free
+}
+
+fn source_ranges(item: &ServiceItem, family: Family) -> Vec<IpNet> {
+    let ranges = item.load_balancer_source_ranges.iter().filter_map(|text| text.trim().parse::<IpNet>().ok());
+    let mut ranges: Vec<IpNet> = ranges.map(|net| net.trunc()).filter(|net| Family::of(net.addr()) == family).collect();
+    ranges.sort();
+    ranges.dedup();
+    ranges
+}
+
+fn node_port(item: &ServiceItem, port: &ServicePort) -> Option<u16> {
+    number(port.node_port).filter(|_| matches!(item.r#type.as_str(), "NodePort" | "LoadBalancer"))
+}
+
+fn number(port: i32) -> Option<u16> {
+    u16::try_from(port).ok().filter(|port| *port != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn external_ips_cannot_claim_cluster_ip_or_server_port() {
+        let facts = NodeFacts {
+            service_cidrs: vec!["10.96.0.0/12".parse().unwrap()],
+            servers: vec!["10.0.0.1:7400".parse().unwrap()],
+            ..NodeFacts::default()
+        };
+        let claimed = ["10.96.0.10", "10.0.0.1", "192.0.2.1"].map(str::to_owned);
+        let left = |protocol, port| {
+            let free = free(&claimed, (protocol, port), (&facts, Family::V4));
+            free.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(left(Protocol::Tcp, 7400), ["192.0.2.1"]);
+        assert_eq!(left(Protocol::Tcp, 80), ["10.0.0.1", "192.0.2.1"], "other ports of a server's host can be claimed");
+        assert_eq!(left(Protocol::Udp, 7400), ["10.0.0.1", "192.0.2.1"]);
+    }
+}

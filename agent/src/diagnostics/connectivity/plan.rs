@@ -1,0 +1,524 @@
+//! Plans a connectivity test: derives the attempts and their expected results from the node's view. Does no I/O.
+//!
+//! The node is the client. Its traffic to a ClusterIP follows the internal traffic policy, and its traffic to external
+//! addresses and to its own NodePorts can reach every endpoint. At another node's NodePort it is an external client.
+
+use crate::diagnostics::connectivity::dns::{Kind, Record, Reply, reverse};
+use crate::plan::service::{Backend, PortPlan, Protocol, ports};
+use crate::plan::trace::{Ends, Packet};
+use crate::plan::{Family, NodeFacts};
+use fairlead_proto::v1::{Endpoint, HeadlessService, ReachQuery, ServiceItem};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+
+/// Maximum number of connection attempts and of DNS queries in one test. The rest are left out and counted.
+const MOST: (usize, usize) = (256, 384);
+/// Maximum number of other nodes whose NodePorts a node tests. It takes those that follow it in name order, so that
+/// every node is tested by some other node.
+const OTHERS: usize = 8;
+
+/// The action of an [`Attempt`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Task {
+    /// Opens a TCP connection or sends a UDP datagram.
+    Dial {
+        /// The transport protocol.
+        protocol: Protocol,
+        /// The destination.
+        to: SocketAddr,
+    },
+    /// Dials several times to test session affinity.
+    Stay {
+        /// The transport protocol.
+        protocol: Protocol,
+        /// The destination.
+        to: SocketAddr,
+    },
+    /// Traces a hairpin packet through the kernel's rules, because the agent cannot send it.
+    Follow {
+        /// A packet from an endpoint to its own Service.
+        packet: Packet,
+        /// The endpoint that sends the packet.
+        itself: SocketAddr,
+    },
+    /// Sends a DNS query.
+    Ask {
+        /// The DNS server, as `host:port`.
+        server: String,
+        /// The name to query.
+        name: String,
+        /// The record type to query.
+        kind: Kind,
+    },
+    /// Skips the attempt for the given reason.
+    Skip(&'static str),
+}
+
+/// The expected result of an [`Attempt`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Expect {
+    /// The traffic reaches one of these endpoints.
+    Reaches(BTreeSet<SocketAddr>),
+    /// The traffic is answered. This node cannot see which endpoint answers.
+    Answered,
+    /// The traffic is refused, because the Service has no endpoints.
+    Refused,
+    /// The traffic is dropped, because the traffic policy excludes every endpoint.
+    Lost,
+    /// Every connection reaches the same endpoint.
+    Same,
+    /// A packet that is forwarded back to its sender is masqueraded.
+    Masqueraded,
+    /// The DNS answer has every record in the first set, and no record outside the second.
+    Records(BTreeSet<Record>, BTreeSet<Record>),
+}
+
+/// One check in a connectivity test.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attempt {
+    /// The Service, as `namespace/name`, with `:port` for a named port.
+    pub service: String,
+    /// The kind of check: `ClusterIP`, `External`, `NodePort`, `Affinity`, `Hairpin` or `DNS`.
+    pub kind: &'static str,
+    /// A human-readable description of the target.
+    pub target: String,
+    /// The action to perform.
+    pub task: Task,
+    /// The expected result.
+    pub expect: Expect,
+}
+
+impl Attempt {
+    /// Returns the packet to trace, if this is a hairpin check.
+    #[must_use]
+    pub fn packet(&self) -> Option<&Packet> {
+        match &self.task {
+            Task::Follow { packet, .. } => Some(packet),
+            _ => None,
+        }
+    }
+}
+
+/// The endpoint that received a connection, according to conntrack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum By {
+    /// The connection was translated to this endpoint.
+    Endpoint(SocketAddr),
+    /// The flow is not in the table, or no rule translated it.
+    Nobody,
+    /// The conntrack table cannot be read.
+    Unknown,
+}
+
+/// The outcome of one connection or datagram.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The connection was established, or the datagram got a response.
+    Answered,
+    /// The connection or datagram was refused.
+    Refused,
+    /// A rule on this host blocked the datagram. The sender cannot tell a reject from a drop.
+    Stopped,
+    /// There was no response within a second.
+    Silent,
+    /// Another error occurred.
+    Failed(String),
+}
+
+/// The observed result of an [`Attempt`].
+#[derive(Clone, Debug, PartialEq)]
+pub enum Seen {
+    /// The result of a [`Task::Dial`].
+    Dialled(Outcome, By),
+    /// The result of each connection of a [`Task::Stay`].
+    Stayed(Vec<(Outcome, By)>),
+    /// The possible outcomes of the packet that a [`Task::Follow`] traced.
+    Followed(Ends),
+    /// The reply to the DNS query of a [`Task::Ask`], or why there was none.
+    Told(Result<Reply, String>),
+    /// There is no result: the attempt was skipped or missed the deadline.
+    Nothing,
+}
+
+/// Returns the attempts for a query, and the number that were left out because they exceed the limits.
+#[must_use]
+pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Attempt>, u32) {
+    let zone = crate::plan::compile::zone(view, facts);
+    let mut all = Vec::new();
+    for wanted in &query.services {
+        let name = NamespacedName::parse(wanted);
+        let Some(service) = view.services.get(&name) else { continue };
+        let item = service.item();
+        let plans = |facts: &NodeFacts, zone: &str| -> Vec<(Family, PortPlan)> {
+            let of = |family| ports(service, facts, (zone, family)).into_iter().map(move |plan| (family, plan));
+            Family::ALL.into_iter().flat_map(of).collect()
+        };
+        let own = plans(facts, &zone);
+        for (family, plan) in &own {
+            all.extend(cluster_ips(plan));
+            all.extend(externals(plan));
+            all.extend(own_node_ports(plan, facts, *family));
+            all.extend(hairpins(plan, (service, facts), *family));
+        }
+        for other in others(facts, query) {
+            let Some(node) = view.nodes.get(other) else { continue };
+            let there = NodeFacts { node_name: other.clone(), ..facts.clone() };
+            for (family, plan) in plans(&there, &node.zone) {
+                let mut addresses = node.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
+                let has_source = facts.node_ips.iter().any(|ip| Family::of(*ip) == family);
+                let address = addresses.find(|ip| has_source && Family::of(*ip) == family);
+                all.extend(address.and_then(|ip| other_node_port(&plan, (other, ip))));
+            }
+        }
+        all.extend(names(&item, query));
+    }
+    all.extend(query.headless.iter().flat_map(|service| headless_name(service, query)));
+    bounded(all)
+}
+
+fn bounded(all: Vec<Attempt>) -> (Vec<Attempt>, u32) {
+    let (mut dials, mut questions, mut left_out) = (0, 0, 0);
+    let mut kept = all;
+    kept.retain(|attempt| {
+        let (count, most) = match attempt.task {
+            Task::Ask { .. } => (&mut questions, MOST.1),
+            _ => (&mut dials, MOST.0),
+        };
+        *count += 1;
+        left_out += u32::from(*count > most);
+        *count <= most
+    });
+    (kept, left_out)
+}
+
+/// Returns the nodes that follow this one in name order, wrapping around.
+fn others<'a>(facts: &NodeFacts, query: &'a ReachQuery) -> impl Iterator<Item = &'a String> {
+    let names: BTreeSet<&String> = query.nodes.iter().filter(|name| **name != facts.node_name).collect();
+    let (before, after): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| **name < facts.node_name);
+    after.into_iter().chain(before).take(OTHERS)
+}
+
+fn set(backends: &[Backend]) -> BTreeSet<SocketAddr> {
+    backends.iter().map(|backend| backend.address).collect()
+}
+
+/// Returns the expected result for traffic that may reach only `backends`.
+fn reaches(plan: &PortPlan, backends: &[Backend]) -> Expect {
+    match (backends.is_empty(), plan.has_endpoints) {
+        (false, _) => Expect::Reaches(set(backends)),
+        // The Service has endpoints, but the traffic policy excludes them all.
+        (true, true) => Expect::Lost,
+        (true, false) => Expect::Refused,
+    }
+}
+
+fn dial(plan: &PortPlan, (kind, to): (&'static str, SocketAddr), (place, expect): (&str, Expect)) -> Attempt {
+    let task = match plan.protocol {
+        Protocol::Sctp => Task::Skip("SCTP is not tested"),
+        protocol => Task::Dial { protocol, to },
+    };
+    let target = format!("{to}/{}{place}", plan.protocol.name());
+    Attempt { service: plan.name.clone(), kind, target, task, expect }
+}
+
+fn cluster_ips(plan: &PortPlan) -> Vec<Attempt> {
+    let mut attempts = Vec::new();
+    for ip in &plan.cluster_ips {
+        let to = SocketAddr::new(*ip, plan.port);
+        attempts.push(dial(plan, ("ClusterIP", to), ("", reaches(plan, plan.internal()))));
+        if plan.affinity_seconds.is_some() && plan.internal().len() > 1 && plan.protocol != Protocol::Sctp {
+            let task = Task::Stay { protocol: plan.protocol, to };
+            let target = format!("{to}/{}", plan.protocol.name());
+            attempts.push(Attempt { service: plan.name.clone(), kind: "Affinity", target, task, expect: Expect::Same });
+        }
+    }
+    attempts
+}
+
+/// Skips the attempt if the Service has source ranges, which may or may not include this node.
+fn guarded(plan: &PortPlan, attempt: Attempt) -> Attempt {
+    let task =
+        if plan.source_ranges.is_empty() { attempt.task } else { Task::Skip("restricted by loadBalancerSourceRanges") };
+    Attempt { task, ..attempt }
+}
+
+fn externals(plan: &PortPlan) -> Vec<Attempt> {
+    let at = |ip: &IpAddr| {
+        let to = SocketAddr::new(*ip, plan.port);
+        dial(plan, ("External", to), ("", reaches(plan, &plan.cluster)))
+    };
+    let balanced = plan.load_balancer_ips.iter().map(|ip| guarded(plan, at(ip)));
+    plan.external_ips.iter().map(at).chain(balanced).collect()
+}
+
+fn own_node_ports(plan: &PortPlan, facts: &NodeFacts, family: Family) -> Vec<Attempt> {
+    let Some(port) = plan.node_port else { return Vec::new() };
+    let own = facts.node_ips.iter().filter(|ip| Family::of(**ip) == family).take(1);
+    let at = |ip: &IpAddr| {
+        let to = SocketAddr::new(*ip, port);
+        guarded(plan, dial(plan, ("NodePort", to), (" here", reaches(plan, &plan.cluster))))
+    };
+    own.map(at).collect()
+}
+
+/// Plans a connection to another node's NodePort. `plan` must be computed from that node's point of view.
+fn other_node_port(plan: &PortPlan, (name, ip): (&str, IpAddr)) -> Option<Attempt> {
+    let to = SocketAddr::new(ip, plan.node_port?);
+    let expect = match reaches(plan, plan.outside()) {
+        Expect::Reaches(_) => Expect::Answered,
+        other => other,
+    };
+    Some(guarded(plan, dial(plan, ("NodePort", to), (&format!(" at {name}"), expect))))
+}
+
+/// Plans the hairpin checks: a pod whose traffic is forwarded back to it must not see its own address as the source.
+/// The agent cannot send packets as a pod, so they are traced instead.
+fn hairpins(plan: &PortPlan, (service, facts): (&ServiceView, &NodeFacts), family: Family) -> Vec<Attempt> {
+    let Some(ip) = plan.cluster_ips.first().filter(|_| plan.protocol != Protocol::Sctp) else { return Vec::new() };
+    let is_here = |endpoint: &Endpoint| endpoint.node_name == facts.node_name;
+    let here: BTreeSet<String> = service.endpoints.values().filter(is_here).map(|endpoint| endpoint.address).collect();
+    let own = plan.internal().iter().map(|backend| backend.address).filter(|address| {
+        let ip = address.ip();
+        here.contains(&ip.to_string()) && !facts.node_ips.contains(&ip) && Family::of(ip) == family
+    });
+    let follow = |itself: SocketAddr| {
+        let destination = SocketAddr::new(*ip, plan.port);
+        let packet = Packet { source: itself.ip(), destination, protocol: plan.protocol, remembered: None };
+        Attempt {
+            service: plan.name.clone(),
+            kind: "Hairpin",
+            target: format!("{} to itself by {destination}/{}", itself.ip(), plan.protocol.name()),
+            task: Task::Follow { packet, itself },
+            expect: Expect::Masqueraded,
+        }
+    };
+    own.take(2).map(follow).collect()
+}
+
+/// Plans the DNS queries for a Service with a ClusterIP: its A, AAAA, SRV and PTR records.
+fn names(item: &ServiceItem, query: &ReachQuery) -> Vec<Attempt> {
+    let full = full_name((&item.namespace, &item.name), query);
+    let vips: BTreeSet<IpAddr> = item.cluster_ips.iter().filter_map(|text| text.parse().ok()).collect();
+    let mut wanted = addresses(&full, (&vips, &vips));
+    for port in item.ports.iter().filter(|port| !port.name.is_empty()) {
+        let protocol = if port.protocol.is_empty() { "TCP" } else { &port.protocol }.to_lowercase();
+        let number = u16::try_from(port.port).unwrap_or(0);
+        let records = BTreeSet::from([Record::Service(number, full.clone())]);
+        wanted.push((
+            format!("_{}._{protocol}.{full}", port.name),
+            Kind::Srv,
+            Expect::Records(records.clone(), records),
+        ));
+    }
+    let back = BTreeSet::from([Record::Name(full)]);
+    wanted.extend(vips.iter().map(|ip| (reverse(*ip), Kind::Ptr, Expect::Records(back.clone(), back.clone()))));
+    questions(&format!("{}/{}", item.namespace, item.name), &wanted, query)
+}
+
+/// Plans the DNS queries for a headless Service. The expected addresses come from the server that requested the test.
+fn headless_name(service: &HeadlessService, query: &ReachQuery) -> Vec<Attempt> {
+    let name = NamespacedName::parse(&service.service);
+    let read = |texts: &[String]| texts.iter().filter_map(|text| text.parse::<IpAddr>().ok()).collect::<BTreeSet<_>>();
+    let ready = read(&service.ready);
+    let all = &ready | &read(&service.others);
+    let wanted = addresses(&full_name((&name.namespace, &name.name), query), (&ready, &all));
+    questions(&service.service, &wanted, query)
+}
+
+fn full_name((namespace, name): (&str, &str), query: &ReachQuery) -> String {
+    format!("{name}.{namespace}.svc.{}", query.domain).to_lowercase()
+}
+
+/// A DNS question (name and record type) with its expected answer.
+type Question = (String, Kind, Expect);
+
+/// Returns the A and AAAA questions for a name. Each answer must have the `required` addresses and only `allowed` ones.
+fn addresses(full: &str, (least, most): (&BTreeSet<IpAddr>, &BTreeSet<IpAddr>)) -> Vec<Question> {
+    let ask = |(kind, family): (Kind, Family)| {
+        let of = |ips: &BTreeSet<IpAddr>| -> BTreeSet<Record> {
+            ips.iter().filter(|ip| Family::of(**ip) == family).map(|ip| Record::Address(*ip)).collect()
+        };
+        let most = of(most);
+        (!most.is_empty()).then(|| (full.to_owned(), kind, Expect::Records(of(least), most)))
+    };
+    [(Kind::A, Family::V4), (Kind::Aaaa, Family::V6)].into_iter().filter_map(ask).collect()
+}
+
+/// Plans one attempt for each question at each DNS server.
+fn questions(service: &str, wanted: &[Question], query: &ReachQuery) -> Vec<Attempt> {
+    if query.domain.is_empty() {
+        return Vec::new();
+    }
+    let ask = |server: &String, (name, kind, expect): &Question| Attempt {
+        service: service.to_owned(),
+        kind: "DNS",
+        target: format!("{} {name} at {server}", kind.name()),
+        task: Task::Ask { server: server.clone(), name: name.clone(), kind: *kind },
+        expect: expect.clone(),
+    };
+    query.dns.iter().flat_map(|server| wanted.iter().map(move |one| ask(server, one))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnostics::connectivity::judge::{list, written};
+    use crate::plan::Names;
+    use fairlead_proto::v1::{EndpointPort, NodeDelta, NodeItem, ServiceEndpoints, ServicePort};
+
+    fn facts(node: &str) -> NodeFacts {
+        NodeFacts {
+            node_name: node.into(),
+            node_ips: vec!["10.0.0.1".parse().unwrap()],
+            names: Names::new("KUBE").unwrap(),
+            local_cidrs: Vec::new(),
+            service_cidrs: Vec::new(),
+            servers: Vec::new(),
+            masquerade_all: false,
+            ..NodeFacts::default()
+        }
+    }
+
+    fn endpoint(address: &str, node: &str) -> Endpoint {
+        Endpoint {
+            address: address.into(),
+            node_name: node.into(),
+            pod_name: address.replace('.', "-"),
+            ready: true,
+            serving: true,
+            ports: vec![EndpointPort {
+                name: "http".into(),
+                port: 8080,
+                protocol: "TCP".into(),
+                ..EndpointPort::default()
+            }],
+            ..Endpoint::default()
+        }
+    }
+
+    fn view(change: impl FnOnce(&mut ServiceItem), endpoints: Vec<Endpoint>) -> NodeView {
+        let port = ServicePort { name: "http".into(), port: 80, protocol: "TCP".into(), ..ServicePort::default() };
+        let mut item = ServiceItem {
+            namespace: "default".into(),
+            name: "web".into(),
+            r#type: "ClusterIP".into(),
+            cluster_ips: vec!["10.96.0.10".into()],
+            ports: vec![port],
+            ..ServiceItem::default()
+        };
+        change(&mut item);
+        let node =
+            |name: &str, ip: &str| NodeItem { name: name.into(), addresses: vec![ip.into()], ..NodeItem::default() };
+        let delta = NodeDelta {
+            to: 1,
+            upsert_services: vec![item],
+            endpoints: vec![ServiceEndpoints {
+                namespace: "default".into(),
+                service: "web".into(),
+                upsert: endpoints,
+                ..ServiceEndpoints::default()
+            }],
+            upsert_nodes: vec![node("n1", "10.0.0.1"), node("n2", "10.0.0.2"), node("n3", "10.0.0.3")],
+            ..NodeDelta::default()
+        };
+        let mut view = NodeView::default();
+        view.fold(&delta).unwrap();
+        view
+    }
+
+    fn query() -> ReachQuery {
+        ReachQuery {
+            services: vec!["default/web".into(), "default/absent".into()],
+            nodes: vec!["n1".into(), "n2".into(), "n9".into()],
+            dns: vec!["10.0.0.11:53".into()],
+            domain: "cluster.local".into(),
+            headless: Vec::new(),
+        }
+    }
+
+    /// Plans a test and renders each attempt as one line.
+    fn planned(view: &NodeView) -> Vec<String> {
+        let (attempts, left_out) = plan(view, &facts("n1"), &query());
+        assert_eq!(left_out, 0);
+        let expect = |expect: &Expect| match expect {
+            Expect::Reaches(endpoints) => list(endpoints),
+            Expect::Records(least, _) => least.iter().map(written).collect::<Vec<_>>().join(","),
+            other => format!("{other:?}"),
+        };
+        attempts.iter().map(|one| format!("{} {} => {}", one.kind, one.target, expect(&one.expect))).collect()
+    }
+
+    const DNS: [&str; 3] = [
+        "DNS A web.default.svc.cluster.local at 10.0.0.11:53 => 10.96.0.10",
+        "DNS SRV _http._tcp.web.default.svc.cluster.local at 10.0.0.11:53 => web.default.svc.cluster.local:80",
+        "DNS PTR 10.0.96.10.in-addr.arpa at 10.0.0.11:53 => web.default.svc.cluster.local",
+    ];
+
+    #[test]
+    fn plans_attempts_from_view() {
+        let both = || vec![endpoint("10.244.1.2", "n1"), endpoint("10.244.2.2", "n2")];
+        let plain = planned(&view(|_| {}, both()));
+        assert_eq!(plain[0], "ClusterIP 10.96.0.10:80/tcp => 10.244.1.2:8080, 10.244.2.2:8080");
+        assert_eq!(plain[1], "Hairpin 10.244.1.2 to itself by 10.96.0.10:80/tcp => Masqueraded");
+        assert_eq!(plain[2..], DNS);
+        assert_eq!(planned(&view(|_| {}, Vec::new()))[0], "ClusterIP 10.96.0.10:80/tcp => Refused");
+        let local = planned(&view(|item| item.internal_local = true, vec![endpoint("10.244.2.2", "n2")]));
+        assert_eq!(local[0], "ClusterIP 10.96.0.10:80/tcp => Lost");
+        let stays = planned(&view(|item| item.affinity_seconds = 60, both()));
+        assert_eq!(stays[1], "Affinity 10.96.0.10:80/tcp => Same");
+        let node_port = |item: &mut ServiceItem| {
+            item.r#type = "NodePort".into();
+            item.ports[0].node_port = 30_080;
+        };
+        let ports = planned(&view(node_port, both()));
+        assert_eq!(ports[1], "NodePort 10.0.0.1:30080/tcp here => 10.244.1.2:8080, 10.244.2.2:8080");
+        assert_eq!(ports[3], "NodePort 10.0.0.2:30080/tcp at n2 => Answered");
+        // At another node's NodePort, this node is an external client.
+        let local = planned(&view(
+            |item| {
+                node_port(item);
+                item.external_local = true;
+            },
+            vec![endpoint("10.244.1.2", "n1")],
+        ));
+        assert_eq!(local[1], "NodePort 10.0.0.1:30080/tcp here => 10.244.1.2:8080");
+        assert_eq!(local[3], "NodePort 10.0.0.2:30080/tcp at n2 => Lost");
+    }
+
+    #[test]
+    fn headless_service_is_tested_by_dns_only() {
+        let service = HeadlessService {
+            service: "default/peers".into(),
+            ready: vec!["10.244.1.2".into()],
+            others: vec!["10.244.2.2".into()],
+        };
+        let query = ReachQuery { services: vec!["default/peers".into()], headless: vec![service], ..query() };
+        let (attempts, _) = plan(&view(|_| {}, Vec::new()), &facts("n1"), &query);
+        let record = |text: &str| Record::Address(text.parse().unwrap());
+        let (ready, other) = (record("10.244.1.2"), record("10.244.2.2"));
+        assert_eq!(attempts.len(), 1);
+        assert_eq!(attempts[0].target, "A peers.default.svc.cluster.local at 10.0.0.11:53");
+        let expect = Expect::Records(BTreeSet::from([ready.clone()]), BTreeSet::from([ready, other]));
+        assert_eq!(attempts[0].expect, expect);
+    }
+
+    #[test]
+    fn attempts_over_limit_are_left_out_and_counted() {
+        let many = |item: &mut ServiceItem| {
+            let port = item.ports[0].clone();
+            item.ports = (0..300).map(|at| ServicePort { port: 1_000 + at, ..port.clone() }).collect();
+        };
+        let (attempts, left_out) = plan(&view(many, Vec::new()), &facts("n1"), &query());
+        let dials = attempts.iter().filter(|attempt| matches!(attempt.task, Task::Dial { .. })).count();
+        assert_eq!((dials, left_out), (MOST.0, 44));
+    }
+
+    #[test]
+    fn tests_following_nodes_in_name_order() {
+        let names: Vec<String> = (1..=12).map(|at| format!("n{at:02}")).collect();
+        let query = ReachQuery { nodes: names, ..ReachQuery::default() };
+        let tried: Vec<&String> = others(&facts("n10"), &query).collect();
+        assert_eq!(tried, ["n11", "n12", "n01", "n02", "n03", "n04", "n05", "n06"]);
+    }
+}

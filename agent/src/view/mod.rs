@@ -1,0 +1,4 @@
+//! The node's view of the cluster: shared between tasks, and saved in the state directory.
+
+pub mod shared;
+pub mod store;

@@ -1,0 +1,304 @@
+//! The `fairlead agent` command and its subcommands `cleanup`, `hold` and `renew`. Builds the agent's configuration
+//! from flags, environment variables and the TOML file.
+
+use crate::daemon::{signals, systemd};
+use crate::options::LogFormat;
+use crate::options::host_name;
+use crate::options::settings;
+use crate::options::{Global, duration};
+use crate::telemetry;
+use crate::telemetry::Settings;
+use anyhow::Context as _;
+use clap::{Args, Subcommand, ValueEnum};
+use fairlead_agent::workload::Settings as WorkloadSettings;
+use fairlead_agent::workload::containers::Sockets;
+use fairlead_agent::workload::hold::{self, Turn};
+use fairlead_agent::workload::systemd::Bus;
+use fairlead_agent::{Config, Mode, Security as AgentSecurity};
+use fairlead_server::http::Limits;
+use fairlead_server::machine::ranges::Cidrs;
+use fairlead_server::transport::listener::{HttpListener, Port, Security};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Default for `--state-dir`.
+const STATE_DIR: &str = "/var/lib/fairlead/agent";
+/// The configuration file that the packaged systemd unit uses.
+const SETTINGS: &str = "/etc/fairlead/agent.toml";
+
+/// Run the node agent. Name the servers with --server. Settings can also come from a TOML file given with --config.
+#[derive(Args, Deserialize, Default)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct AgentArgs {
+    #[command(subcommand)]
+    #[serde(skip)]
+    command: Option<AgentCommand>,
+    /// Name of this node [default: the hostname, in lower case]
+    #[arg(long, env = "FAIRLEAD_NODE_NAME")]
+    node_name: Option<String>,
+    /// Data plane: auto, nftables, ipvs, iptables or dry-run. auto selects the first of nftables, ipvs and iptables
+    /// that the host supports; dry-run renders rules without installing them [default: auto]
+    #[arg(long, env = "FAIRLEAD_MODE")]
+    mode: Option<String>,
+    /// Directory for the node's certificate and the last state received from the servers [default:
+    /// /var/lib/fairlead/agent]
+    #[arg(long, global = true, env = "FAIRLEAD_STATE_DIR")]
+    state_dir: Option<PathBuf>,
+    /// Address of this node, or one per IP family for dual-stack [default: the source address towards the first server]
+    #[arg(long, env = "FAIRLEAD_NODE_IP", value_name = "IP[,IP]")]
+    node_ip: Option<String>,
+    /// Address range of all pods in the cluster, one per IP family. Traffic to a ClusterIP from outside it is
+    /// masqueraded
+    #[arg(long, env = "FAIRLEAD_CLUSTER_CIDR", value_name = "CIDR[,CIDR]")]
+    cluster_cidr: Option<Cidrs>,
+    /// Address range of this node's pods, one per IP family
+    #[arg(long, env = "FAIRLEAD_POD_CIDR", value_name = "CIDR[,CIDR]")]
+    pod_cidr: Option<Cidrs>,
+    /// Masquerade all traffic to ClusterIPs
+    #[arg(long, env = "FAIRLEAD_MASQUERADE_ALL")]
+    masquerade_all: bool,
+    /// Accept Service traffic ahead of the host's iptables rules (Docker, ufw) [default: auto]
+    #[arg(long, env = "FAIRLEAD_HOST_FIREWALL")]
+    host_firewall: Option<HostChanges>,
+    /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
+    #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
+    host_network: Option<HostChanges>,
+    /// Seconds between heartbeats, which renew the node's lease; at least 1 [default: 10]
+    #[arg(long, env = "FAIRLEAD_RENEW_SECONDS")]
+    renew_seconds: Option<u32>,
+    /// Seconds without a heartbeat after which this node counts as failed; must be greater than --renew-seconds
+    /// [default: 50]
+    #[arg(long, env = "FAIRLEAD_GRACE_SECONDS")]
+    grace_seconds: Option<u32>,
+    /// Prefix of the iptables chains: 1 to 7 capital letters or digits, starting with a letter. Change it to run
+    /// alongside kube-proxy [default: KUBE]
+    #[arg(long, global = true, env = "FAIRLEAD_CHAIN_PREFIX")]
+    chain_prefix: Option<String>,
+    /// Labels of this node, as comma-separated KEY=VALUE pairs
+    #[arg(long, env = "FAIRLEAD_NODE_LABELS")]
+    node_labels: Option<String>,
+    /// Directory of workload manifests (Pods or the short form) to register for this host [default:
+    /// /etc/fairlead/workloads.d]
+    #[arg(long, env = "FAIRLEAD_WORKLOADS_DIR")]
+    workloads_dir: Option<PathBuf>,
+    /// Discover workloads in systemd units: auto, off or a D-Bus address [default: auto]
+    #[arg(long, env = "FAIRLEAD_SYSTEMD")]
+    systemd: Option<String>,
+    /// Discover labelled Podman and Docker containers: auto, off or comma-separated API socket paths. auto tries
+    /// /run/podman/podman.sock and /run/docker.sock [default: auto]
+    #[arg(long, env = "FAIRLEAD_CONTAINER_SOCKET")]
+    container_socket: Option<String>,
+    /// Address (IP:PORT) for the agent's /metrics and /livez, over plain HTTP. The servers list it at /sd/prometheus
+    /// [default: disabled]
+    #[arg(long, env = "FAIRLEAD_AGENT_LISTEN_METRICS")]
+    listen_metrics: Option<SocketAddr>,
+    /// Join token from `fairlead token create`; needed only while this node has no certificate
+    #[arg(long, env = "FAIRLEAD_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// File that contains the join token. --token takes precedence, and a missing file counts as no token
+    #[arg(long, env = "FAIRLEAD_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// TOML equivalent of the global `--server` flag.
+    #[arg(skip)]
+    server: Vec<String>,
+    /// TOML equivalent of the global `--otlp-endpoint` flag.
+    #[arg(skip)]
+    otlp_endpoint: Option<String>,
+    /// TOML equivalent of the global `--log-format` flag.
+    #[arg(skip)]
+    log_format: Option<LogFormat>,
+    /// TOML equivalent of the global `--insecure` flag.
+    #[arg(skip)]
+    insecure: bool,
+}
+
+/// Whether the agent changes a part of the host's configuration.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum HostChanges {
+    /// Make the changes that Service traffic needs
+    Auto,
+    /// Change nothing, and report problems in the node's conditions
+    Off,
+}
+
+#[derive(Subcommand)]
+enum AgentCommand {
+    /// Remove the rules, sets, virtual servers, addresses and routes that the agent created on this host, and restore
+    /// the host settings that it changed. Stop the agent first
+    Cleanup,
+    /// Delay a systemd unit's stop until no node sends new connections to its pods (use as the first ExecStop=), or its
+    /// start until they receive traffic (use with --start as ExecStartPost=)
+    Hold(HoldArgs),
+    /// Renew this node's certificate now, for example after `fairlead cert rotate client`. Restart a running agent to
+    /// use the new certificate
+    Renew,
+}
+
+/// Flags of `agent hold`.
+#[derive(Args)]
+struct HoldArgs {
+    /// Full name of the systemd unit; use %n in a unit file
+    unit: String,
+    /// Wait for a starting unit's pods to be ready on all nodes, instead of waiting for a stopping unit's pods to drain
+    #[arg(long)]
+    start: bool,
+    /// Maximum time to wait, such as 20s or 1m
+    #[arg(long, default_value = "20s", value_parser = duration::parse)]
+    timeout: Duration,
+    /// Extra time for requests in flight to finish before the unit stops
+    #[arg(long, default_value = "1s", value_parser = duration::parse)]
+    linger: Duration,
+}
+
+/// Runs `agent hold` through the local agent. Succeeds only once all live nodes have programmed the change.
+async fn hold_up(state_dir: &Path, args: &HoldArgs) -> anyhow::Result<()> {
+    let turn = if args.start { Turn::Start } else { Turn::Stop };
+    println!("{}", hold::ask(state_dir, (turn, &args.unit), args.timeout).await?);
+    if turn == Turn::Stop {
+        tokio::time::sleep(args.linger).await;
+    }
+    Ok(())
+}
+
+/// Runs a subcommand, or the agent until a signal stops it. Stopping removes no rule.
+pub async fn main(global: &Global, args: AgentArgs) -> anyhow::Result<()> {
+    let file: AgentArgs = match global.settings_file() {
+        named if args.command.is_some() => settings::of_running(named, Path::new(SETTINGS))?,
+        Some(path) => settings::read(path)?,
+        None => AgentArgs::default(),
+    };
+    let telemetry = telemetry::start(&Settings {
+        filter: telemetry::USUAL,
+        format: global.log_format.or(file.log_format).unwrap_or_default(),
+        otlp_endpoint: global.otlp_endpoint.clone().or_else(|| file.otlp_endpoint.clone()),
+        service: "fairlead-agent",
+        instance: args.node_name.clone().or_else(|| file.node_name.clone()).map_or_else(host_name, Ok)?,
+    })?;
+    if matches!(args.command, Some(AgentCommand::Cleanup)) {
+        let prefix = args.chain_prefix.or(file.chain_prefix).unwrap_or_else(|| "KUBE".into());
+        let state_dir = args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into());
+        return fairlead_agent::cleanup(&prefix, &state_dir).await.context("cleanup");
+    }
+    if matches!(args.command, Some(AgentCommand::Renew)) {
+        let config = configure(global, args, file)?;
+        return fairlead_agent::sync::certificate::renew(&config).await.context("failed to renew the node certificate");
+    }
+    if let Some(AgentCommand::Hold(unit)) = &args.command {
+        return hold_up(&args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()), unit).await;
+    }
+    let insecure = global.insecure || file.insecure;
+    let listen_metrics = args.listen_metrics.or(file.listen_metrics);
+    let token = settings::token((args.token.as_deref(), args.token_file.as_deref()))?.map_or_else(
+        || settings::token((file.token.as_deref(), file.token_file.as_deref())),
+        |token| Ok(Some(token)),
+    )?;
+    let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(token) };
+    let opened = Arc::new(Notify::new());
+    let scraped = listen(listen_metrics).await?;
+    let metrics = scraped.as_ref().map(Port::local_addr).transpose()?;
+    let config = Config { security, metrics, opened: Some(opened.clone()), ..configure(global, args, file)? };
+    let cancel = signals()?;
+    let (asked, shown) = (config.standing.clone(), config.standing.clone());
+    let turns = move || {
+        let standing = asked.clone();
+        async move { standing.turns().await }
+    };
+    tokio::spawn(systemd::tell(opened, (turns, move || shown.line()), cancel.clone()));
+    let render = telemetry::metrics(&[fairlead_agent::metrics::METRICS])?;
+    metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    if let Some(listener) = scraped {
+        let router = axum::Router::new()
+            .route("/metrics", axum::routing::get(move || async move { render() }))
+            .route("/livez", axum::routing::get(|| async { "ok\n" }));
+        let listener = HttpListener::new(listener, Security::Plain)?;
+        tokio::spawn(fairlead_server::http::serve(listener, (router, Limits::SCRAPED), cancel.clone()));
+    }
+    let ended = fairlead_agent::run(config, cancel).await.context("agent");
+    telemetry.end().await;
+    ended
+}
+
+/// Binds the metrics port, if one is configured.
+async fn listen(address: Option<SocketAddr>) -> anyhow::Result<Option<Port>> {
+    let Some(address) = address else { return Ok(None) };
+    let listener = Port::open(address).await.with_context(|| {
+        format!(
+            "failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
+             --listen-metrics"
+        )
+    })?;
+    Ok(Some(listener))
+}
+
+fn configure(global: &Global, args: AgentArgs, file: AgentArgs) -> anyhow::Result<Config> {
+    let servers = if global.server.is_empty() { file.server } else { global.server.clone() };
+    anyhow::ensure!(!servers.is_empty(), "no servers configured; set --server HOST:7400[,HOST:7400...]");
+    let defaults = Config::default();
+    let mode = args.mode.or(file.mode).unwrap_or_else(|| "auto".into());
+    let renew_seconds = args.renew_seconds.or(file.renew_seconds).unwrap_or(defaults.renew_seconds);
+    let grace_seconds = args.grace_seconds.or(file.grace_seconds).unwrap_or(defaults.grace_seconds);
+    anyhow::ensure!(
+        renew_seconds > 0 && grace_seconds > renew_seconds,
+        "--renew-seconds must be at least 1, and --grace-seconds must be greater than --renew-seconds"
+    );
+    let node_ips = args.node_ip.or(file.node_ip).as_deref().map(settings::node_ips).transpose()?;
+    Ok(Config {
+        node_name: args.node_name.or(file.node_name).map_or_else(host_name, Ok)?,
+        servers,
+        mode: mode.parse::<Mode>().map_err(|error| anyhow::anyhow!("{error}"))?,
+        state_dir: args.state_dir.or(file.state_dir).unwrap_or_else(|| STATE_DIR.into()),
+        node_ip: node_ips.map(|(first, _)| first),
+        other_node_ip: node_ips.and_then(|(_, other)| other),
+        renew_seconds,
+        grace_seconds,
+        chain_prefix: args.chain_prefix.or(file.chain_prefix).unwrap_or(defaults.chain_prefix),
+        cluster_cidrs: args.cluster_cidr.or(file.cluster_cidr).iter().flat_map(Cidrs::iter).collect(),
+        pod_cidrs: args.pod_cidr.or(file.pod_cidr).iter().flat_map(Cidrs::iter).collect(),
+        masquerade_all: args.masquerade_all || file.masquerade_all,
+        manage_firewall: args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off),
+        manage_network: args.host_network.or(file.host_network) != Some(HostChanges::Off),
+        workloads: Some(WorkloadSettings {
+            dir: args.workloads_dir.or(file.workloads_dir),
+            systemd: bus(args.systemd.or(file.systemd)),
+            containers: sockets(args.container_socket.or(file.container_socket)),
+        }),
+        labels: labels(args.node_labels.or(file.node_labels).as_deref().unwrap_or_default())?,
+        ..defaults
+    })
+}
+
+fn bus(given: Option<String>) -> Bus {
+    match given.as_deref() {
+        None | Some("auto") => Bus::Auto,
+        Some("off") => Bus::Off,
+        Some(address) => Bus::At(address.to_owned()),
+    }
+}
+
+fn sockets(given: Option<String>) -> Sockets {
+    match given.as_deref() {
+        None | Some("auto") => Sockets::Auto,
+        Some("off") => Sockets::Off,
+        Some(paths) => {
+            let path = |text: &str| PathBuf::from(text.trim().trim_start_matches("unix://"));
+            Sockets::At(paths.split(',').filter(|text| !text.trim().is_empty()).map(path).collect())
+        }
+    }
+}
+
+fn labels(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+    let pairs = text.split(',').map(str::trim).filter(|pair| !pair.is_empty());
+    pairs
+        .map(|pair| {
+            let (key, value) =
+                pair.split_once('=').with_context(|| format!("--node-labels: {pair:?} is not key=value"))?;
+            Ok((key.to_owned(), value.to_owned()))
+        })
+        .collect()
+}

@@ -1,0 +1,392 @@
+//! `fairlead dev`: a server, an agent and an echo pod in one process, usable within two seconds.
+//!
+//! As root, the data plane runs in its own network namespace, which is deleted on exit. Otherwise rules are only
+//! rendered. It is not for production: it has one member and uses plaintext on loopback.
+
+mod dns_relay;
+mod echo;
+mod exec;
+mod netns;
+
+use crate::daemon::{server, signals};
+use crate::options::Global;
+use crate::telemetry::Settings;
+use crate::{client, telemetry};
+use anyhow::Context as _;
+use clap::{Args, Subcommand, ValueEnum};
+use fairlead_agent::Mode;
+use fairlead_proto::v1::cluster_client::ClusterClient;
+use fairlead_proto::v1::objects_client::ObjectsClient;
+use fairlead_proto::v1::{ApplyRequest, DeleteRequest, Input, WaitProgrammedRequest, WriteOptions, input};
+use fairlead_server::machine::ranges::Cidrs;
+use fairlead_server::maintenance::quota::Limits;
+use fairlead_server_dns::StalePolicy;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+/// Name of the single member and of the single node.
+const NAME: &str = "dev";
+
+/// The DNS suffix of Services.
+const CLUSTER_DOMAIN: &str = "cluster.local";
+
+/// The configuration for kubectl, in the data directory.
+const KUBECONFIG: &str = "kubeconfig.yaml";
+
+const DISCOVERY_HINT: &str =
+    "Without another client configuration, fairlead commands use this instance: --config is optional.";
+const EXEC_HINT: &str = "`fairlead dev exec COMMAND` runs a command that can reach Services by ClusterIP and by name.";
+
+/// The network namespace in which rules are installed.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Netns {
+    /// A temporary network namespace; needs root
+    Own,
+    /// The host's network namespace
+    Host,
+}
+
+/// Run a server, an agent and an echo pod in one process.
+#[derive(Args)]
+pub struct DevArgs {
+    /// Directory for the data and the generated client.yaml and kubeconfig.yaml [default: ~/.local/share/fairlead/dev]
+    #[arg(long, env = "FAIRLEAD_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+    /// Data plane: auto, nftables, ipvs, iptables or dry-run. auto selects the first of nftables, ipvs and iptables
+    /// that the host supports; without root it only renders the rules, like dry-run
+    #[arg(long, default_value = "auto", env = "FAIRLEAD_MODE")]
+    mode: String,
+    /// Network namespace in which to install the rules
+    #[arg(long, value_enum, default_value = "own")]
+    netns: Netns,
+    /// Listen address of the gRPC API
+    #[arg(long, default_value = "127.0.0.1:7400", env = "FAIRLEAD_LISTEN_GRPC")]
+    listen_grpc: SocketAddr,
+    /// Listen address for Raft; keep it the same for one data directory [default: 127.0.0.1, on the gRPC port plus 1]
+    #[arg(long)]
+    listen_peer: Option<SocketAddr>,
+    /// Listen address of the Kubernetes API, /livez and /readyz, over plain HTTP
+    #[arg(long, default_value = "127.0.0.1:7443", env = "FAIRLEAD_LISTEN_HTTPS")]
+    listen_https: SocketAddr,
+    /// Listen address for DNS, over UDP and TCP
+    #[arg(long, default_value = "127.0.0.1:7453", env = "FAIRLEAD_LISTEN_DNS")]
+    listen_dns: SocketAddr,
+    /// Listen address for /metrics, /livez and /readyz
+    #[arg(long, default_value = "127.0.0.1:7490", env = "FAIRLEAD_LISTEN_METRICS")]
+    listen_metrics: SocketAddr,
+    /// Range of ClusterIPs, or one per IP family for dual-stack
+    #[arg(long, default_value = "10.96.0.0/12", env = "FAIRLEAD_SERVICE_CIDR", value_name = "CIDR[,CIDR]")]
+    service_cidr: Cidrs,
+    /// Do not create the echo Pod and Service
+    #[arg(long)]
+    empty: bool,
+    #[command(subcommand)]
+    command: Option<DevCommand>,
+}
+
+#[derive(Subcommand)]
+enum DevCommand {
+    /// Run a command where the Services of a running `fairlead dev` are reachable by ClusterIP and by name
+    Exec(exec::ExecArgs),
+}
+
+/// The data plane of this instance: its mode, network namespace and addresses.
+struct Plane {
+    mode: Mode,
+    /// The dedicated network namespace, if any. It must be removed explicitly.
+    netns: Option<netns::Namespace>,
+    /// The node's addresses, one per IP family.
+    node_ips: Vec<IpAddr>,
+    /// The echo pod's addresses, one per IP family.
+    echo: Vec<SocketAddr>,
+}
+
+/// Runs `dev exec`, or the development cluster until a signal stops it.
+pub async fn main(global: &Global, args: DevArgs) -> anyhow::Result<()> {
+    if let Some(DevCommand::Exec(command)) = &args.command {
+        anyhow::ensure!(
+            (global.config.is_none() || global.config_from_env) && global.namespace.is_none(),
+            "`dev exec` takes neither --config nor --namespace: it uses the first `fairlead dev` that root started"
+        );
+        return exec::run(command);
+    }
+    let begun = Instant::now();
+    let telemetry = telemetry::start(&Settings {
+        filter: "warn,openraft=error",
+        format: global.log_format.unwrap_or_default(),
+        otlp_endpoint: global.otlp_endpoint.clone(),
+        service: "fairlead-dev",
+        instance: NAME.to_owned(),
+    })?;
+    let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
+    std::fs::create_dir_all(&data_dir)
+        .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;
+    let cancel = signals()?;
+    let (started, ready) = oneshot::channel();
+    let server = tokio::spawn(fairlead_server::run(server_config(&args, &data_dir)?, cancel.clone(), Some(started)));
+    if ready.await.is_err() {
+        return server.await?.context("server");
+    }
+    let plane = plane(&args).await?;
+    let result = run(&args, &data_dir, &plane, (begun, &cancel)).await;
+    cancel.cancel();
+    let ended = server.await?;
+    if let Some(netns) = plane.netns {
+        netns.remove().await;
+    }
+    telemetry.end().await;
+    result?;
+    ended.context("server")
+}
+
+async fn run(
+    args: &DevArgs,
+    data_dir: &Path,
+    plane: &Plane,
+    life: (Instant, &CancellationToken),
+) -> anyhow::Result<()> {
+    let (begun, cancel) = life;
+    let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, plane), cancel.clone()));
+    let config = data_dir.join("client.yaml");
+    client::write_client_config(&config, &[args.listen_grpc.to_string()])?;
+    client::write_kubeconfig(&data_dir.join(KUBECONFIG), args.listen_https)?;
+    let netns = plane.netns.as_ref().map(netns::Namespace::path);
+    if let Some(netns) = &netns {
+        dns_relay::start(netns, args.listen_dns)?;
+    }
+    let announced = discovery::announce(&discovery::Instance { server: args.listen_grpc, netns });
+    let vip = tokio::select! {
+        () = cancel.cancelled() => return Ok(()),
+        seeded = seed(args, plane) => seeded?,
+    };
+    println!(
+        "ready in {:.2} s: data in {}, data plane {}",
+        begun.elapsed().as_secs_f64(),
+        data_dir.display(),
+        describe(plane)
+    );
+    banner(args, plane, &config, vip.as_deref());
+    match announced {
+        Ok(()) if plane.netns.is_some() => println!("{DISCOVERY_HINT}\n{EXEC_HINT}"),
+        Ok(()) => println!("{DISCOVERY_HINT}"),
+        Err(error) => println!("Commands reach this instance only with --config. Is another one running? ({error})"),
+    }
+    tokio::select! {
+        () = cancel.cancelled() => Ok(()),
+        ended = agent => {
+            cancel.cancel();
+            ended?.context("agent")
+        }
+    }
+}
+
+fn banner(args: &DevArgs, plane: &Plane, config: &Path, vip: Option<&str>) {
+    println!("  fairlead --config {} get svc", config.display());
+    println!("  kubectl --kubeconfig {} get svc", config.with_file_name(KUBECONFIG).display());
+    let Some(vip) = vip else { return };
+    println!("  dig +short -p {} @{} echo.default.svc.cluster.local", args.listen_dns.port(), args.listen_dns.ip());
+    match &plane.netns {
+        Some(netns) => println!("  ip netns exec {} curl -s http://{vip}/", netns.name()),
+        None if plane.mode == Mode::DryRun => {
+            println!("  fairlead --config {} dataplane list -o rules", config.display())
+        }
+        None => println!("  curl -s http://{vip}/"),
+    }
+}
+
+fn describe(plane: &Plane) -> String {
+    match (&plane.netns, plane.mode) {
+        (Some(netns), mode) => format!("{mode} in network namespace {}", netns.name()),
+        (None, Mode::DryRun) => "rendered only (dry-run)".to_owned(),
+        (None, mode) => format!("{mode} on this host"),
+    }
+}
+
+async fn plane(args: &DevArgs) -> anyhow::Result<Plane> {
+    let root = nix::unistd::geteuid().is_root();
+    let mode: Mode = args.mode.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
+    let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    if mode == Mode::DryRun || (mode == Mode::Auto && !root) || args.netns == Netns::Host {
+        let mode = fairlead_agent::resolve_mode(mode, None).await?;
+        let echo = if args.empty { SocketAddr::new(loopback, 0) } else { echo::serve_here(loopback)? };
+        return Ok(Plane { mode, netns: None, node_ips: vec![loopback], echo: vec![echo] });
+    }
+    anyhow::ensure!(root, "creating a network namespace needs root; run as root or use --mode dry-run");
+    let namespace =
+        netns::Namespace::create(&format!("fairlead-dev-{}", std::process::id()), args.service_cidr).await?;
+    let mode = match fairlead_agent::resolve_mode(mode, Some(namespace.path())).await {
+        Ok(mode) => mode,
+        Err(error) => {
+            namespace.remove().await;
+            return Err(error.into());
+        }
+    };
+    // One address per Service IP family, in the same order, because an endpoint must match its Service's family.
+    let of_each = |v4: Ipv4Addr, v6: Ipv6Addr| -> Vec<IpAddr> {
+        args.service_cidr.iter().map(|cidr| if cidr.addr().is_ipv4() { v4.into() } else { v6.into() }).collect()
+    };
+    let node_ips = of_each(netns::NODE_IP, netns::NODE_IPV6);
+    let pod_ips = of_each(netns::POD_IP, netns::POD_IPV6);
+    let echo: Vec<SocketAddr> = pod_ips.into_iter().map(|ip| SocketAddr::new(ip, 8080)).collect();
+    for address in echo.iter().filter(|_| !args.empty) {
+        echo::serve_in(&namespace.path(), *address)?;
+    }
+    Ok(Plane { mode, netns: Some(namespace), node_ips, echo })
+}
+
+fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_server::Config> {
+    // The peer address is stored in the member list, so it cannot be an ephemeral port.
+    let next_port = SocketAddr::from(([127, 0, 0, 1], args.listen_grpc.port().checked_add(1).unwrap_or(7401)));
+    let peer = args.listen_peer.unwrap_or(next_port);
+    Ok(fairlead_server::Config {
+        // Allow any external IP, since this network is private to the instance.
+        external_ip_cidrs: vec!["0.0.0.0/0".parse()?, "::/0".parse()?],
+        name: NAME.into(),
+        data_dir: data_dir.join("server"),
+        listen_grpc: args.listen_grpc,
+        listen_peer: peer,
+        listen_https: args.listen_https,
+        listen_dns: args.listen_dns,
+        listen_metrics: args.listen_metrics,
+        advertise_grpc: None,
+        advertise_https: None,
+        initial_cluster: vec![(NAME.into(), peer.to_string())],
+        service_cidr: server::service_cidr(Some(args.service_cidr))?,
+        node_ports: (30_000, 32_767),
+        cluster_domain: CLUSTER_DOMAIN.into(),
+        dns_stale: StalePolicy::ServeStale,
+        render_metrics: telemetry::metrics(&[fairlead_server::metrics::METRICS, fairlead_agent::metrics::METRICS])?,
+        limits: Limits::default(),
+        backups: None,
+        tls: None,
+        join: None,
+        opened: None,
+        find_overlaps: (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps),
+    })
+}
+
+fn agent_config(args: &DevArgs, data_dir: &Path, plane: &Plane) -> fairlead_agent::Config {
+    fairlead_agent::Config {
+        node_name: NAME.into(),
+        servers: vec![args.listen_grpc.to_string()],
+        mode: plane.mode,
+        state_dir: data_dir.join("agent"),
+        node_ip: plane.node_ips.first().copied(),
+        other_node_ip: plane.node_ips.get(1).copied(),
+        renew_seconds: 1,
+        grace_seconds: 5,
+        netns: plane.netns.as_ref().map(netns::Namespace::path),
+        ..fairlead_agent::Config::default()
+    }
+}
+
+/// Applies the echo Pod and Service, unless `--empty` is set, and waits until the node is programmed. Returns the
+/// Service's ClusterIP.
+async fn seed(args: &DevArgs, plane: &Plane) -> anyhow::Result<Option<String>> {
+    let endpoint = format!("http://{}", args.listen_grpc);
+    let mut objects = ObjectsClient::connect(endpoint.clone()).await?;
+    let mut cluster = ClusterClient::connect(endpoint).await?;
+    let mut vip = None;
+    let mut revision = 0;
+    if !args.empty {
+        for manifest in seeds(plane) {
+            let input = Input { form: Some(input::Form::ManifestJson(manifest.to_string())) };
+            let request = ApplyRequest { input: Some(input), options: Some(WriteOptions::default()) };
+            let mut answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            // An earlier run may have left the pod with another port, which is immutable.
+            if manifest["kind"] == "Pod" && answer.is_err() && delete_echo_pod(&mut objects).await.is_ok() {
+                answer = retry(|| objects.clone().apply_once(request.clone())).await;
+            }
+            let answer = answer?;
+            revision = answer.revision;
+            if let Some(service) = answer.object.as_ref().and_then(|object| object.as_service()) {
+                vip = service.spec.as_ref().map(|spec| spec.cluster_ip.clone());
+            }
+        }
+    }
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while Instant::now() < deadline {
+        let request = WaitProgrammedRequest { revision, timeout_ms: 10_000 };
+        let answer = cluster.wait_programmed(request).await?.into_inner();
+        let endpoint_ready = args.empty || endpoint_is_ready(&mut objects).await?;
+        if answer.programmed && answer.nodes > 0 && endpoint_ready {
+            return Ok(vip);
+        }
+        revision = 0;
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    anyhow::bail!("the echo Service was not programmed within 10 s; run `fairlead status` for details")
+}
+
+async fn delete_echo_pod(objects: &mut ObjectsClient<tonic::transport::Channel>) -> Result<(), tonic::Status> {
+    let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Pod, "default", "echo").to_wire();
+    let request = DeleteRequest { key: Some(key), grace_period_seconds: Some(0), ..DeleteRequest::default() };
+    objects.delete(request).await.map(drop)
+}
+
+async fn endpoint_is_ready(objects: &mut ObjectsClient<tonic::transport::Channel>) -> anyhow::Result<bool> {
+    let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Endpoints, "default", "echo").to_wire();
+    let request = fairlead_proto::v1::GetRequest { key: Some(key), ..Default::default() };
+    let object = objects.get(request).await?.into_inner().object.unwrap_or_default();
+    Ok(object.as_endpoints().is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready)))
+}
+
+/// An apply call that consumes the client, so that a retry closure can return its future.
+trait ApplyOnce {
+    /// Sends one apply request.
+    async fn apply_once(self, request: ApplyRequest) -> Result<fairlead_proto::v1::ObjectResponse, tonic::Status>;
+}
+
+impl ApplyOnce for ObjectsClient<tonic::transport::Channel> {
+    async fn apply_once(mut self, request: ApplyRequest) -> Result<fairlead_proto::v1::ObjectResponse, tonic::Status> {
+        self.apply(request).await.map(tonic::Response::into_inner)
+    }
+}
+
+/// Retries `attempt` for up to 10 s, because the single member may still be electing itself. Invalid arguments are not
+/// retried.
+async fn retry<T, F: Future<Output = Result<T, tonic::Status>>>(attempt: impl Fn() -> F) -> anyhow::Result<T> {
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(status) if status.code() == tonic::Code::InvalidArgument || Instant::now() > deadline => {
+                return Err(status.into());
+            }
+            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+fn seeds(plane: &Plane) -> [serde_json::Value; 2] {
+    let port = plane.echo.first().map_or(0, SocketAddr::port);
+    let ips: Vec<String> = plane.echo.iter().map(|one| one.ip().to_string()).collect();
+    let families = if ips.len() > 1 { "PreferDualStack" } else { "SingleStack" };
+    [
+        serde_json::json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": "echo", "namespace": "default", "labels": {"app": "echo"}},
+            "spec": {
+                "nodeName": NAME,
+                "containers": [{
+                    "name": "echo", "image": "built-in", "ports": [{"name": "http", "containerPort": port}],
+                    "readinessProbe": {"httpGet": {"path": "/", "port": port}, "periodSeconds": 1}
+                }]
+            },
+            "status": {"podIP": ips.first(), "podIPs": ips.iter().map(|ip| serde_json::json!({"ip": ip})).collect::<Vec<_>>()}
+        }),
+        serde_json::json!({
+            "apiVersion": "v1", "kind": "Service",
+            "metadata": {"name": "echo", "namespace": "default"},
+            "spec": {"selector": {"app": "echo"}, "ipFamilyPolicy": families, "ports": [{"name": "http", "port": 80, "targetPort": port}]}
+        }),
+    ]
+}
+
+fn default_data_dir() -> anyhow::Result<PathBuf> {
+    let home = std::env::var_os("HOME").context("HOME is not set; pass --data-dir")?;
+    Ok(PathBuf::from(home).join(".local/share/fairlead/dev"))
+}

@@ -1,0 +1,39 @@
+//! The long-running commands: `server`, `agent` and `dev`.
+
+mod agent;
+mod dev;
+mod server;
+mod systemd;
+
+/// Returns a token that is cancelled by SIGINT or SIGTERM. A second signal kills the process immediately.
+///
+/// SIGHUP has the same effect if standard error is a terminal. A daemon ignores it, since there is nothing to reload:
+/// changes to certificates and the audit log are picked up automatically.
+fn signals() -> anyhow::Result<CancellationToken> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let cancel = CancellationToken::new();
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let mut hangup = signal(SignalKind::hangup())?;
+    let in_terminal = std::io::stderr().is_terminal();
+    let token = cancel.clone();
+    tokio::spawn(async move {
+        let mut first: Option<Instant> = None;
+        loop {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+                _ = hangup.recv(), if in_terminal => {}
+            }
+            if first.get_or_insert_with(Instant::now).elapsed() > TOGETHER {
+                // Use SIGKILL: a normal exit would destroy RocksDB's globals while its threads still use them.
+                let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), nix::sys::signal::Signal::SIGKILL);
+            }
+            token.cancel();
+        }
+    });
+    Ok(cancel)
+}
+
+/// Signals within this time of the first count as the same signal, because `timeout` and terminals signal both a
+/// process and its group.
+const TOGETHER: Duration = Duration::from_secs(1);

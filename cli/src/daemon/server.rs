@@ -1,0 +1,326 @@
+//! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
+//! file.
+
+use crate::daemon::{signals, systemd};
+use crate::options::Global;
+use crate::options::LogFormat;
+use crate::options::settings;
+use crate::telemetry;
+use crate::telemetry::Settings;
+use anyhow::Context as _;
+use clap::Args;
+use fairlead_server::machine::ranges::Cidrs;
+use fairlead_server::maintenance::backups::Schedule;
+use fairlead_server::maintenance::quota::Limits;
+use fairlead_server::metrics::METRICS;
+use fairlead_server::raft::Consensus;
+use fairlead_server_dns::StalePolicy;
+use ipnet::IpNet;
+use serde::Deserialize;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tokio::sync::{Notify, oneshot};
+
+/// Default for `--certificate-life`.
+const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 86_400);
+/// Default for `--backup-every`.
+const BACKUP_EVERY: Duration = Duration::from_secs(3_600);
+/// Default for `--backup-keep`.
+const BACKUP_KEEP: usize = 24;
+/// The configuration file that the packaged systemd unit uses.
+const USUAL_SETTINGS: &str = "/etc/fairlead/server.toml";
+
+/// Run a server. Settings can also come from a TOML file given with --config, whose keys are the flag names.
+#[derive(Args, Deserialize, Default)]
+#[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
+pub struct ServerArgs {
+    /// Name of this member, unique in the cluster [default: the hostname, in lower case]
+    #[arg(long, env = "FAIRLEAD_NAME")]
+    name: Option<String>,
+    /// Directory for the database and certificates [default: /var/lib/fairlead/server]
+    #[arg(long, env = "FAIRLEAD_DATA_DIR")]
+    data_dir: Option<PathBuf>,
+    /// Listen address of the gRPC API, for clients and agents [default: 0.0.0.0:7400]
+    #[arg(long, env = "FAIRLEAD_LISTEN_GRPC")]
+    listen_grpc: Option<SocketAddr>,
+    /// Listen address for traffic between servers [default: 0.0.0.0:7401]
+    #[arg(long, env = "FAIRLEAD_LISTEN_PEER")]
+    listen_peer: Option<SocketAddr>,
+    /// Listen address of the Kubernetes API, /livez and /readyz [default: 0.0.0.0:7443]
+    #[arg(long, env = "FAIRLEAD_LISTEN_HTTPS")]
+    listen_https: Option<SocketAddr>,
+    /// Listen address for DNS, over UDP and TCP [default: 0.0.0.0:53]
+    #[arg(long, env = "FAIRLEAD_LISTEN_DNS")]
+    listen_dns: Option<SocketAddr>,
+    /// Listen address for /metrics, /sd/prometheus, /livez and /readyz [default: 0.0.0.0:7490]
+    #[arg(long, env = "FAIRLEAD_LISTEN_METRICS")]
+    listen_metrics: Option<SocketAddr>,
+    /// gRPC address (HOST:PORT) that this server advertises to the cluster [default: derived from --listen-grpc]
+    #[arg(long, env = "FAIRLEAD_ADVERTISE_GRPC")]
+    advertise_grpc: Option<String>,
+    /// Address at which pods reach this server's Kubernetes API, published as an endpoint of the `kubernetes` Service
+    /// [default: derived from --listen-https]
+    #[arg(long, env = "FAIRLEAD_ADVERTISE_HTTPS", value_name = "IP:PORT")]
+    advertise_https: Option<SocketAddr>,
+    /// Address at which other servers reach this one. Set it when joining, or if others will join later, unless
+    /// --listen-peer is a specific address. Ignored with --initial-cluster [default: derived from --listen-peer]
+    #[arg(long, env = "FAIRLEAD_ADVERTISE_PEER", value_name = "HOST:PORT")]
+    advertise_peer: Option<String>,
+    /// Founding members with their peer addresses, as comma-separated NAME=HOST:PORT pairs. Must include this member
+    /// and be the same on all of them [default: this member alone]
+    #[arg(long, env = "FAIRLEAD_INITIAL_CLUSTER")]
+    initial_cluster: Option<String>,
+    /// Range of ClusterIPs, with at most 20 host bits; fixed when the cluster is created. For dual-stack, give one per
+    /// IP family, the default family first: 10.96.0.0/12,fd00:96::/112 [default: 10.96.0.0/12]
+    #[arg(long, env = "FAIRLEAD_SERVICE_CIDR", value_name = "CIDR[,CIDR]")]
+    service_cidr: Option<Cidrs>,
+    /// Range of NodePorts, as FIRST-LAST inclusive; fixed when the cluster is created [default: 30000-32767]
+    #[arg(long, env = "FAIRLEAD_NODE_PORT_RANGE")]
+    node_port_range: Option<String>,
+    /// Comma-separated ranges allowed in a Service's spec.externalIPs, such as 198.51.100.0/24. Use the same value on
+    /// all servers [default: none, so external IPs are rejected]
+    #[arg(long, env = "FAIRLEAD_EXTERNAL_IP_CIDRS", value_delimiter = ',')]
+    external_ip_cidrs: Option<Vec<IpNet>>,
+    /// DNS zone of the cluster. Use the same value on all servers [default: cluster.local]
+    #[arg(long, env = "FAIRLEAD_CLUSTER_DOMAIN")]
+    cluster_domain: Option<String>,
+    /// DNS behaviour without a quorum: serve-stale answers from this server's local state, strict fails the query
+    /// [default: serve-stale]
+    #[arg(long, env = "FAIRLEAD_DNS_STALE")]
+    dns_stale: Option<String>,
+    /// Join an existing cluster through the server at this gRPC address
+    #[arg(long, env = "FAIRLEAD_JOIN", value_name = "HOST:PORT")]
+    join: Option<String>,
+    /// Join token from `fairlead token create --role server`; needed only until this server has joined
+    #[arg(long, env = "FAIRLEAD_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// File that contains the join token. --token takes precedence, and a missing file counts as no token
+    #[arg(long, env = "FAIRLEAD_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
+    /// Comma-separated extra DNS names and IP addresses for the server certificate, such as those of a load balancer
+    #[arg(long, env = "FAIRLEAD_TLS_NAMES", value_delimiter = ',')]
+    tls_names: Option<Vec<String>>,
+    /// Lifetime of the certificates that this server signs for members and nodes, such as 24h [default: 720h]
+    #[arg(long, env = "FAIRLEAD_CERTIFICATE_LIFE")]
+    certificate_life: Option<String>,
+    /// Path of the audit log, which records who changed what [default: audit.log in the data directory]
+    #[arg(long, env = "FAIRLEAD_AUDIT_LOG")]
+    audit_log: Option<PathBuf>,
+    /// Quota for the total size of all objects, in MiB. Above it, only deletions are accepted. Use the same value on
+    /// all servers; 0 disables the quota [default: 1024]
+    #[arg(long, env = "FAIRLEAD_QUOTA_MIB")]
+    quota_mib: Option<u64>,
+    /// Free space required on the data directory's disk, in MiB. Unless a majority of voters have this much, only
+    /// deletions are accepted; 0 disables the check [default: 256]
+    #[arg(long, env = "FAIRLEAD_MIN_FREE_MIB")]
+    min_free_mib: Option<u64>,
+    /// Directory for scheduled backups, which `fairlead snapshot restore` can restore. Backups contain the CA keys
+    /// [default: no backups]
+    #[arg(long, env = "FAIRLEAD_BACKUP_DIR")]
+    backup_dir: Option<PathBuf>,
+    /// Interval between backups, such as 30m; requires --backup-dir [default: 1h]
+    #[arg(long, env = "FAIRLEAD_BACKUP_EVERY")]
+    backup_every: Option<String>,
+    /// Number of backups to keep, at least 1; requires --backup-dir [default: 24]
+    #[arg(long, env = "FAIRLEAD_BACKUP_KEEP")]
+    backup_keep: Option<usize>,
+    /// TOML equivalent of the global `--otlp-endpoint` flag.
+    #[arg(skip)]
+    otlp_endpoint: Option<String>,
+    /// TOML equivalent of the global `--log-format` flag.
+    #[arg(skip)]
+    log_format: Option<LogFormat>,
+    /// TOML equivalent of the global `--insecure` flag.
+    #[arg(skip)]
+    insecure: bool,
+}
+
+/// Runs the server until a signal stops it.
+pub async fn main(global: &Global, args: ServerArgs) -> anyhow::Result<()> {
+    let file: ServerArgs = match global.settings_file() {
+        Some(path) => settings::read(path)?,
+        None => ServerArgs::default(),
+    };
+    let telemetry = telemetry::start(&Settings {
+        filter: telemetry::USUAL,
+        format: global.log_format.or(file.log_format).unwrap_or_default(),
+        otlp_endpoint: global.otlp_endpoint.clone().or_else(|| file.otlp_endpoint.clone()),
+        service: "fairlead-server",
+        instance: args.name.clone().or_else(|| file.name.clone()).map_or_else(host_name, Ok)?,
+    })?;
+    let insecure = global.insecure || file.insecure;
+    let tls = if insecure { None } else { Some(tls_config(&args, &file)?) };
+    let join = args.join.clone().or_else(|| file.join.clone());
+    let opened = Arc::new(Notify::new());
+    let config = fairlead_server::Config { tls, join, opened: Some(opened.clone()), ..configure(args, file)? };
+    let cancel = signals()?;
+    let (started, consensus) = oneshot::channel();
+    let running: Arc<OnceLock<Consensus>> = Arc::default();
+    let (found, shown) = (running.clone(), running.clone());
+    tokio::spawn(async move {
+        if let Ok(consensus) = consensus.await {
+            let _ = found.set(consensus);
+        }
+    });
+    let turns = move || {
+        let running = running.clone();
+        // A member that is still waiting for the others counts as healthy.
+        async move {
+            match running.get() {
+                Some(consensus) => consensus.is_turning().await,
+                None => true,
+            }
+        }
+    };
+    let line = move || shown.get().map_or_else(|| "waiting for the other members".to_owned(), standing);
+    tokio::spawn(systemd::tell(opened, (turns, line), cancel.clone()));
+    let ended = fairlead_server::run(config, cancel, Some(started)).await.context("server");
+    telemetry.end().await;
+    ended
+}
+
+/// Returns the human-readable, one-line status for systemd.
+fn standing(consensus: &Consensus) -> String {
+    if let Some(why) = consensus.failure() {
+        return why;
+    }
+    let raft = consensus.status();
+    let name = |id| consensus.members().into_iter().find(|member| member.id == id).map(|member| member.name);
+    let role = match raft.leader {
+        _ if consensus.is_returning() => "recovering data from the other members".to_owned(),
+        Some(id) if id == raft.id => format!("leads, of {} voters", raft.voters.len()),
+        Some(id) => format!("follows {}", name(id).unwrap_or_else(|| id.to_string())),
+        None => format!("no leader: waiting for a majority of {} voters", raft.voters.len()),
+    };
+    let voter = if raft.voters.contains(&raft.id) { "" } else { ", non-voting" };
+    format!("{role}{voter}; term {}, applied {}", raft.term, raft.applied_index)
+}
+
+fn configure(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_server::Config> {
+    let (limits, backups) = (limits(&args, &file), backups(&args, &file)?);
+    let name = args.name.or(file.name).map_or_else(host_name, Ok)?;
+    let listen_peer = args.listen_peer.or(file.listen_peer).unwrap_or(any(7401));
+    let cluster = args.initial_cluster.or(file.initial_cluster);
+    let initial_cluster = match cluster {
+        Some(text) => settings::initial_cluster(&text)?,
+        None => {
+            let advertised = args.advertise_peer.or(file.advertise_peer);
+            let joins = args.join.is_some() || file.join.is_some();
+            let address = match advertised {
+                Some(address) => address,
+                None if !listen_peer.ip().is_unspecified() => listen_peer.to_string(),
+                None if joins => {
+                    anyhow::bail!(
+                        "--join needs an address at which the other members can reach this server; set \
+                         --advertise-peer HOST:PORT"
+                    )
+                }
+                None => format!("127.0.0.1:{}", listen_peer.port()),
+            };
+            vec![(name.clone(), address)]
+        }
+    };
+    let stale = args.dns_stale.or(file.dns_stale);
+    let dns_stale = match stale.as_deref() {
+        None | Some("serve-stale") => StalePolicy::ServeStale,
+        Some("strict") => StalePolicy::Strict,
+        Some(other) => anyhow::bail!("invalid --dns-stale {other:?}: must be serve-stale or strict"),
+    };
+    let range = args.node_port_range.or(file.node_port_range);
+    Ok(fairlead_server::Config {
+        name,
+        data_dir: args.data_dir.or(file.data_dir).unwrap_or_else(|| "/var/lib/fairlead/server".into()),
+        listen_grpc: args.listen_grpc.or(file.listen_grpc).unwrap_or(any(7400)),
+        listen_peer,
+        listen_https: args.listen_https.or(file.listen_https).unwrap_or(any(7443)),
+        listen_dns: args.listen_dns.or(file.listen_dns).unwrap_or(any(53)),
+        listen_metrics: args.listen_metrics.or(file.listen_metrics).unwrap_or(any(7490)),
+        advertise_grpc: args.advertise_grpc.or(file.advertise_grpc),
+        advertise_https: args.advertise_https.or(file.advertise_https),
+        initial_cluster,
+        service_cidr: service_cidr(args.service_cidr.or(file.service_cidr))?,
+        node_ports: range.as_deref().map_or(Ok((30_000, 32_767)), settings::node_port_range)?,
+        external_ip_cidrs: args.external_ip_cidrs.or(file.external_ip_cidrs).unwrap_or_default(),
+        cluster_domain: args.cluster_domain.or(file.cluster_domain).unwrap_or_else(|| "cluster.local".into()),
+        dns_stale,
+        render_metrics: telemetry::metrics(&[METRICS])?,
+        limits,
+        backups,
+        tls: None,
+        join: None,
+        opened: None,
+        find_overlaps: Some(fairlead_agent::host::find_overlaps),
+    })
+}
+
+fn limits(args: &ServerArgs, file: &ServerArgs) -> Limits {
+    let usual = Limits::default();
+    let bytes = |mib: Option<u64>, usual: u64| mib.map_or(usual, |mib| mib.saturating_mul(1024 * 1024));
+    Limits {
+        quota: bytes(args.quota_mib.or(file.quota_mib), usual.quota),
+        min_free: bytes(args.min_free_mib.or(file.min_free_mib), usual.min_free),
+    }
+}
+
+fn backups(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<Option<Schedule>> {
+    let folder = args.backup_dir.clone().or_else(|| file.backup_dir.clone());
+    let every = args.backup_every.as_ref().or(file.backup_every.as_ref());
+    let keep = args.backup_keep.or(file.backup_keep);
+    let Some(folder) = folder else {
+        let lost = every.is_some() || keep.is_some();
+        anyhow::ensure!(!lost, "--backup-every and --backup-keep require --backup-dir");
+        return Ok(None);
+    };
+    let every = every.map_or(Ok(BACKUP_EVERY), |text| settings::duration(text).context("--backup-every"))?;
+    let keep = keep.unwrap_or(BACKUP_KEEP);
+    anyhow::ensure!(keep > 0, "--backup-keep must be at least 1");
+    Ok(Some(Schedule { folder, every, keep }))
+}
+
+fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_server::TlsConfig> {
+    let life = match args.certificate_life.as_ref().or(file.certificate_life.as_ref()) {
+        Some(text) => settings::duration(text).context("--certificate-life")?,
+        None => CERTIFICATE_LIFE,
+    };
+    let token = settings::token((args.token.as_deref(), args.token_file.as_deref()))?.map_or_else(
+        || settings::token((file.token.as_deref(), file.token_file.as_deref())),
+        |token| Ok(Some(token)),
+    )?;
+    Ok(fairlead_server::TlsConfig {
+        life,
+        names: args.tls_names.clone().or_else(|| file.tls_names.clone()).unwrap_or_default(),
+        token,
+        audit_log: args.audit_log.clone().or_else(|| file.audit_log.clone()),
+    })
+}
+
+/// Returns the Service range configured for a server on this host, from `FAIRLEAD_SERVICE_CIDR` or the default
+/// configuration file.
+pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
+    if let Ok(text) = std::env::var("FAIRLEAD_SERVICE_CIDR") {
+        return text.parse().map(Some).context("FAIRLEAD_SERVICE_CIDR");
+    }
+    let file: ServerArgs = settings::of_running(None, Path::new(USUAL_SETTINGS))?;
+    Ok(file.service_cidr)
+}
+
+/// Validates the ClusterIP ranges, or returns the default. Host bits are rejected instead of being silently cleared.
+pub fn service_cidr(given: Option<Cidrs>) -> anyhow::Result<Cidrs> {
+    let Some(cidrs) = given else { return Ok("10.96.0.0/12".parse()?) };
+    for cidr in cidrs.iter() {
+        anyhow::ensure!(
+            cidr.addr() == cidr.network(),
+            "--service-cidr {cidr} has host bits set: did you mean {}?",
+            cidr.trunc()
+        );
+        let host_bits = cidr.max_prefix_len() - cidr.prefix_len();
+        anyhow::ensure!(host_bits <= 20, "--service-cidr {cidr} is too large: at most 20 host bits");
+    }
+    Ok(cidrs)
+}
+
+fn any(port: u16) -> SocketAddr {
+    SocketAddr::from(([0, 0, 0, 0], port))
+}

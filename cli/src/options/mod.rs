@@ -1,0 +1,61 @@
+//! Options that all commands share, and parsers for their values.
+
+pub(crate) mod duration;
+mod settings;
+
+/// Options that every command accepts.
+#[derive(Args, Clone, Debug)]
+pub struct Global {
+    /// Client configuration file in kubeconfig format; for server and agent, the TOML settings file
+    #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    /// True if [`Self::config`] came from `FAIRLEAD_CONFIG` and not from the command line.
+    #[arg(skip)]
+    pub config_from_env: bool,
+    /// Server addresses, tried in order
+    #[arg(long, global = true, env = "FAIRLEAD_SERVER", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    pub server: Vec<String>,
+    /// Use plaintext connections, without TLS or authentication
+    #[arg(long, global = true, env = "FAIRLEAD_INSECURE", value_parser = FalseyValueParser::new())]
+    pub insecure: bool,
+    /// Context to use from the client configuration
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+    /// File with a bearer token (see `fairlead user token create`) to use instead of the client certificate; for server
+    /// and agent, the file with the join token
+    #[arg(long, global = true, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Namespace for this command
+    #[arg(short, long, global = true)]
+    pub namespace: Option<String>,
+    /// Timeout for each request, including retries; 0 disables it [default: 30s]
+    #[arg(long, global = true, value_name = "DURATION", value_parser = duration::parse_timeout)]
+    pub request_timeout: Option<Duration>,
+    /// Export traces over gRPC to this OTLP collector, such as http://HOST:4317; OTEL_SERVICE_NAME, OTEL_TRACES_SAMPLER
+    /// and related variables also apply
+    #[arg(long, global = true, env = "OTEL_EXPORTER_OTLP_ENDPOINT", value_name = "URL")]
+    pub otlp_endpoint: Option<String>,
+    /// Log format for server, agent and dev [default: text]
+    #[arg(long, global = true, env = "FAIRLEAD_LOG_FORMAT", value_enum, value_name = "text|json")]
+    pub log_format: Option<LogFormat>,
+}
+
+/// Returns the hostname in lower case, which is the default name of members and nodes.
+pub fn host_name() -> anyhow::Result<String> {
+    let name = nix::unistd::gethostname()
+        .context("failed to read the hostname; set --name (server) or --node-name (agent)")?;
+    name.into_string().map(|name| name.to_lowercase()).map_err(|name| {
+        anyhow::anyhow!("the hostname {name:?} is not valid UTF-8; set --name (server) or --node-name (agent)")
+    })
+}
+
+/// The values of `--log-format`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum LogFormat {
+    /// Human-readable text
+    #[default]
+    Text,
+    /// One JSON object per line
+    Json,
+}

@@ -1,0 +1,112 @@
+//! Table column definitions. Names, types and priorities match Kubernetes. Clients show priority 1 columns only with
+//! `-o wide`.
+
+use crate::table::Of;
+use serde_json::{Value, json};
+
+/// Defines a column that is always shown.
+const fn narrow(name: &'static str, description: &'static str) -> Column {
+    Column { name, description, priority: 0 }
+}
+
+/// Defines a column that is shown only with `-o wide`.
+const fn wide(name: &'static str, description: &'static str) -> Column {
+    Column { name, description, priority: 1 }
+}
+
+struct Column {
+    name: &'static str,
+    description: &'static str,
+    priority: u8,
+}
+
+const NAME: Column = narrow("Name", "Name of the object, unique among objects of its kind in its namespace.");
+const AGE: Column = narrow("Age", "Time since the object was created.");
+
+/// Returns a table's `columnDefinitions`, in the same order as a row's cells.
+#[must_use]
+pub fn columns(of: Of) -> Value {
+    let between: &[Column] = match of {
+        Of::Namespace => &[NAME, narrow("Status", "Phase of the namespace."), AGE],
+        Of::Node => NODE,
+        Of::Pod => POD,
+        Of::Service => SERVICE,
+        Of::Endpoints => &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE],
+        Of::Event => EVENT,
+        Of::EndpointSlice => SLICE,
+        Of::Lease => &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE],
+        Of::ServiceCidr => &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE],
+        // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
+        // has one.
+        Of::IpAddress => &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE],
+    };
+    between
+        .iter()
+        .map(|column| {
+            let format = if column.name == NAME.name { "name" } else { "" };
+            json!({
+                "name": column.name,
+                "type": "string",
+                "format": format,
+                "description": column.description,
+                "priority": column.priority,
+            })
+        })
+        .collect()
+}
+
+const NODE: &[Column] = &[
+    NAME,
+    narrow("Status", "Whether the node is ready, and whether it is marked unschedulable."),
+    narrow("Roles", "Roles of the node, taken from its labels."),
+    AGE,
+    narrow("Version", "Version of the node's agent."),
+    wide("Internal-IP", "First internal address of the node."),
+    wide("External-IP", "First external address of the node."),
+    wide("OS-Image", "Operating system of the node."),
+    wide("Kernel-Version", "Kernel version of the node."),
+    wide("Container-Runtime", "Name and version of the node's container runtime."),
+];
+
+const POD: &[Column] = &[
+    NAME,
+    narrow("Ready", "Number of ready containers out of the total."),
+    narrow("Status", "Aggregate status of the pod's containers."),
+    narrow("Restarts", "Number of container restarts, and the time since the last one."),
+    AGE,
+    wide("IP", "Primary IP address of the pod."),
+    wide("Node", "Node that hosts the pod."),
+    wide("Nominated Node", "Node on which other pods are being preempted to make room for this pod."),
+    wide("Readiness Gates", "Number of satisfied readiness gates out of the total."),
+];
+
+const SERVICE: &[Column] = &[
+    NAME,
+    narrow("Type", "How the Service is exposed."),
+    narrow("Cluster-IP", "Primary ClusterIP of the Service."),
+    narrow("External-IP", "External addresses of the Service."),
+    narrow("Port(s)", "Ports of the Service, with their NodePorts and protocols."),
+    AGE,
+    wide("Selector", "Label selector for the pods that receive the Service's traffic."),
+];
+
+const EVENT: &[Column] = &[
+    narrow("Last Seen", "Time since the most recent occurrence of the event."),
+    narrow("Type", "Type of the event: Normal or Warning."),
+    narrow("Reason", "Short, machine-readable reason for the event."),
+    narrow("Object", "Object that the event is about."),
+    wide("Subobject", "Part of the object that the event is about."),
+    wide("Source", "Component that reported the event."),
+    narrow("Message", "Human-readable description of the event."),
+    wide("First Seen", "Time since the first occurrence of the event."),
+    wide("Count", "Number of times the event has occurred."),
+    wide("Name", NAME.description),
+];
+
+const SLICE: &[Column] = &[
+    NAME,
+    narrow("AddressType", "Type of all addresses in the slice."),
+    narrow("Ports", "Ports of each endpoint in the slice."),
+    narrow("Endpoints", "Addresses of the endpoints in the slice."),
+    AGE,
+];

@@ -1,0 +1,490 @@
+//! Chooses the snapshot from which queries are answered, and limits how long stale answers are served without a quorum.
+//!
+//! Invariant: a read starts only after the queries that it serves have arrived, so its snapshot includes every write
+//! acknowledged before them. If it does not complete within [`READ_WAIT`], the [`StalePolicy`] applies. A missing state
+//! is never treated as an empty one.
+
+use crate::listen::Listeners;
+use crate::message::{Lack, Question, Received, Via, View, receive, reply};
+use crate::zone::{BadZone, Zone};
+use fairlead_proto::mutant::{self, Mutant};
+use fairlead_server::machine::Snapshot;
+use futures::future::BoxFuture;
+use hickory_proto::op::ResponseCode;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// How long queries wait for a linearizable read.
+pub const READ_WAIT: Duration = Duration::from_millis(500);
+/// Interval of the background reads that confirm the local snapshot even when there are no queries.
+const MEASURE_EVERY: Duration = Duration::from_secs(5);
+
+/// Performs a linearizable read, returning a snapshot that includes every write acknowledged before the call.
+pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<Snapshot>, ReadFailed>> + Send + Sync>;
+/// Returns this server's latest snapshot, or `None` if it has none yet.
+pub type LocalFn = Arc<dyn Fn() -> Option<Arc<Snapshot>> + Send + Sync>;
+
+/// The error of a failed linearizable read.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ReadFailed(pub String);
+
+/// How queries are answered when there is no quorum.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StalePolicy {
+    /// Answer from the local snapshot, with a TTL of 0 and marked stale, for up to [`Config::max_stale`].
+    #[default]
+    ServeStale,
+    /// Answer with SERVFAIL.
+    Strict,
+}
+
+/// Configuration of the DNS server.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The listen address, for both UDP and TCP.
+    pub listen: SocketAddr,
+    /// The zone, e.g. `cluster.local`.
+    pub zone: String,
+    /// The TTL of answers, in seconds.
+    pub ttl_seconds: u32,
+    /// How queries are answered without a quorum.
+    pub stale: StalePolicy,
+    /// The maximum age of the snapshot behind a stale answer.
+    pub max_stale: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            listen: SocketAddr::from(([0, 0, 0, 0], 53)),
+            zone: "cluster.local".to_owned(),
+            ttl_seconds: 5,
+            stale: StalePolicy::default(),
+            max_stale: Duration::from_secs(3600),
+        }
+    }
+}
+
+/// An error that prevents the DNS server from starting, or stops it.
+#[derive(Debug, thiserror::Error)]
+pub enum DnsError {
+    /// The zone is not a valid domain name.
+    #[error(transparent)]
+    Zone(#[from] BadZone),
+    /// A socket could not be bound.
+    #[error("can't listen on {address} for DNS ({transport}): {error}{hint}")]
+    Bind {
+        /// The requested listen address.
+        address: SocketAddr,
+        /// UDP or TCP.
+        transport: &'static str,
+        /// The underlying I/O error.
+        error: std::io::Error,
+        /// Advice for the operator, appended to the message.
+        hint: &'static str,
+    },
+    /// A socket failed with an unrecoverable error.
+    #[error("DNS server on {address} failed: {error}")]
+    Socket {
+        /// The listen address.
+        address: SocketAddr,
+        /// The underlying I/O error.
+        error: std::io::Error,
+    },
+}
+
+/// A DNS server with bound sockets.
+pub struct Server {
+    listeners: Listeners,
+    answerer: Arc<Answerer>,
+}
+
+impl Server {
+    /// Binds the sockets.
+    ///
+    /// # Errors
+    /// Returns a [`DnsError`] if the zone is invalid or the address cannot be bound.
+    pub fn open(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, DnsError> {
+        let listeners = Listeners::open(config.listen)?;
+        Ok(Self { listeners, answerer: Arc::new(Answerer::new(config, read, local)?) })
+    }
+
+    /// Serves until cancelled.
+    ///
+    /// # Errors
+    /// Returns [`DnsError::Socket`] if a socket fails.
+    pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
+        let measured = self.answerer.clone().measure();
+        tokio::select! {
+            () = cancel.cancelled() => Ok(()),
+            () = measured => Ok(()),
+            ended = self.listeners.serve(self.answerer) => ended,
+        }
+    }
+}
+
+/// Answers DNS messages, independently of the transport.
+pub(super) struct Answerer {
+    zone: Zone,
+    stale: StalePolicy,
+    max_stale: Duration,
+    read: ReadFn,
+    local: LocalFn,
+    /// The start time of the last successful read, which is when the local snapshot was last known to be current.
+    fresh_at: Mutex<Instant>,
+}
+
+/// A snapshot and its freshness. This is the owned form of [`View`].
+enum Seen {
+    Fresh(Arc<Snapshot>),
+    Stale(Arc<Snapshot>),
+    Nothing(Lack),
+}
+
+impl Seen {
+    fn view(&self) -> View<'_> {
+        match self {
+            Self::Fresh(snapshot) => View::Fresh(&snapshot.state),
+            Self::Stale(snapshot) => View::Stale(&snapshot.state),
+            Self::Nothing(lack) => View::Nothing(*lack),
+        }
+    }
+}
+
+impl Answerer {
+    pub(super) fn new(config: &Config, read: ReadFn, local: LocalFn) -> Result<Self, BadZone> {
+        Ok(Self {
+            zone: Zone::new(&config.zone, config.ttl_seconds)?,
+            stale: config.stale,
+            max_stale: config.max_stale,
+            read,
+            local,
+            // A restarted server cannot know the age of its stored state, so it counts from start-up.
+            fresh_at: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Decodes a received message.
+    pub(super) fn receive(&self, bytes: Vec<u8>, via: Via) -> Received {
+        receive(&self.zone, bytes, via)
+    }
+
+    /// Answers a batch of queries from one snapshot. All of them must have arrived before the call.
+    pub(super) async fn replies(&self, questions: &[Question]) -> Vec<Vec<u8>> {
+        let begun = Instant::now();
+        let seen = self.see().await;
+        let replies = self.write(questions, &seen);
+        metrics::histogram!("fairlead_dns_reply_seconds").record(begun.elapsed().as_secs_f64());
+        replies
+    }
+
+    /// Answers a batch of queries with SERVFAIL, so that the clients try another server.
+    pub(super) fn overloaded(&self, questions: &[Question]) -> Vec<Vec<u8>> {
+        metrics::counter!("fairlead_dns_overload_total").increment(questions.len() as u64);
+        self.write(questions, &Seen::Nothing(Lack::Overload))
+    }
+
+    fn write(&self, questions: &[Question], seen: &Seen) -> Vec<Vec<u8>> {
+        let view = seen.view();
+        let one = |question| {
+            let (bytes, code) = reply(&self.zone, question, view);
+            metrics::counter!("fairlead_dns_replies_total", "code" => code_name(code)).increment(1);
+            bytes
+        };
+        questions.iter().map(one).collect()
+    }
+
+    async fn see(&self) -> Seen {
+        let asked_at = Instant::now();
+        if mutant::is_on(Mutant::DnsFromMemory)
+            && let Some(snapshot) = (self.local)()
+        {
+            return Seen::Fresh(snapshot);
+        }
+        if let Ok(Ok(snapshot)) = tokio::time::timeout(READ_WAIT, (self.read)()).await {
+            self.measured(asked_at);
+            return Seen::Fresh(snapshot);
+        }
+        let bounded = self.stale == StalePolicy::ServeStale && self.age() <= self.max_stale;
+        let Some(snapshot) = (self.local)().filter(|_| bounded) else {
+            metrics::counter!("fairlead_dns_unavailable_total").increment(1);
+            return Seen::Nothing(Lack::NoQuorum);
+        };
+        metrics::counter!("fairlead_dns_stale_reads_total").increment(1);
+        if mutant::is_on(Mutant::DnsUnmarked) { Seen::Fresh(snapshot) } else { Seen::Stale(snapshot) }
+    }
+
+    /// Returns the time since the local snapshot was last known to be current.
+    fn age(&self) -> Duration {
+        let fresh_at = *self.fresh_at.lock().unwrap_or_else(PoisonError::into_inner);
+        fresh_at.elapsed()
+    }
+
+    fn measured(&self, fresh: Instant) {
+        let mut fresh_at = self.fresh_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *fresh_at = fresh.max(*fresh_at);
+    }
+
+    /// Reads periodically to confirm the local snapshot, so that an idle server does not consider it too old.
+    async fn measure(self: Arc<Self>) {
+        let every = MEASURE_EVERY.min(self.max_stale / 4).max(Duration::from_millis(100));
+        loop {
+            let asked_at = Instant::now();
+            if let Ok(Ok(_)) = tokio::time::timeout(READ_WAIT, (self.read)()).await {
+                self.measured(asked_at);
+            }
+            metrics::gauge!("fairlead_dns_snapshot_age_seconds").set(self.age().as_secs_f64());
+            tokio::time::sleep(every).await;
+        }
+    }
+}
+
+fn code_name(code: ResponseCode) -> &'static str {
+    match code {
+        ResponseCode::NoError => "NOERROR",
+        ResponseCode::NXDomain => "NXDOMAIN",
+        ResponseCode::ServFail => "SERVFAIL",
+        ResponseCode::Refused => "REFUSED",
+        _ => "OTHER",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sample;
+    use fairlead_server::machine::State;
+    use hickory_proto::op::{Edns, Message, Query as WireQuery};
+    use hickory_proto::rr::{Name, RecordType};
+    use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpStream, UdpSocket};
+
+    /// A DNS server backed by a fake cluster whose quorum can be switched off.
+    struct Served {
+        address: SocketAddr,
+        quorum: Arc<AtomicBool>,
+        reads: Arc<AtomicU32>,
+        cancel: CancellationToken,
+        task: tokio::task::JoinHandle<Result<(), DnsError>>,
+    }
+
+    impl Served {
+        async fn start(config: Config, state: State) -> Self {
+            let quorum = Arc::new(AtomicBool::new(true));
+            let reads = Arc::new(AtomicU32::new(0));
+            let snapshot = sample::snapshot(state);
+            let (local, asked, counted) = (snapshot.clone(), quorum.clone(), reads.clone());
+            let read: ReadFn = Arc::new(move || {
+                counted.fetch_add(1, Ordering::Relaxed);
+                let (snapshot, there) = (snapshot.clone(), asked.load(Ordering::Relaxed));
+                Box::pin(async move {
+                    if !there {
+                        tokio::time::sleep(Duration::from_secs(3600)).await;
+                    }
+                    Ok(snapshot)
+                })
+            });
+            let local: LocalFn = Arc::new(move || Some(local.clone()));
+            let server = Server::open(&config, read, local).unwrap();
+            let address = server.listeners.address();
+            let cancel = CancellationToken::new();
+            let task = tokio::spawn(server.serve(cancel.clone()));
+            Self { address, quorum, reads, cancel, task }
+        }
+
+        async fn udp(&self, name: &str) -> Message {
+            self.udp_at(self.address, name).await
+        }
+
+        async fn udp_at(&self, server: SocketAddr, name: &str) -> Message {
+            let any: SocketAddr = if server.is_ipv4() { "127.0.0.1:0" } else { "[::1]:0" }.parse().unwrap();
+            let socket = UdpSocket::bind(any).await.unwrap();
+            // A connected socket accepts replies only from the address that it queried.
+            socket.connect(server).await.unwrap();
+            socket.send(&request(name).to_vec().unwrap()).await.unwrap();
+            let mut buffer = [0; 2048];
+            let length =
+                tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await.unwrap().unwrap();
+            Message::from_vec(&buffer[..length]).unwrap()
+        }
+
+        async fn end(self) {
+            self.cancel.cancel();
+            self.task.await.unwrap().unwrap();
+        }
+    }
+
+    fn loopback() -> Config {
+        Config { listen: "127.0.0.1:0".parse().unwrap(), ..Config::default() }
+    }
+
+    fn request(name: &str) -> Message {
+        let mut message = Message::query();
+        message.add_query(WireQuery::query(Name::from_ascii(name).unwrap(), RecordType::A));
+        message.set_edns(Edns::new());
+        message
+    }
+
+    async fn tcp_exchange(stream: &mut TcpStream, message: &Message) -> Message {
+        let bytes = message.to_vec().unwrap();
+        let frame = [&(bytes.len() as u16).to_be_bytes()[..], &bytes].concat();
+        // Write the frame in two parts, because TCP may split it anywhere.
+        stream.write_all(&frame[..5]).await.unwrap();
+        stream.flush().await.unwrap();
+        stream.write_all(&frame[5..]).await.unwrap();
+        let length = stream.read_u16().await.unwrap();
+        let mut bytes = vec![0; usize::from(length)];
+        stream.read_exact(&mut bytes).await.unwrap();
+        Message::from_vec(&bytes).unwrap()
+    }
+
+    const WEB: &str = "web.shop.svc.cluster.local.";
+
+    #[tokio::test]
+    async fn udp_and_tcp_return_same_answers() {
+        let served = Served::start(loopback(), sample::state()).await;
+        let udp = served.udp(WEB).await;
+        assert_eq!(udp.answers.len(), 1);
+        let mut stream = TcpStream::connect(served.address).await.unwrap();
+        for _ in 0..3 {
+            let tcp = tcp_exchange(&mut stream, &request(WEB)).await;
+            assert_eq!(tcp.answers, udp.answers);
+        }
+        let none = served.udp("none.shop.svc.cluster.local.").await;
+        assert_eq!(none.metadata.response_code, ResponseCode::NXDomain);
+        let foreign = served.udp("example.com.").await;
+        assert_eq!(foreign.metadata.response_code, ResponseCode::Refused);
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn wildcard_listener_replies_from_queried_address() {
+        for (listen, asked) in [("0.0.0.0:0", "127.0.0.77"), ("[::]:0", "::1")] {
+            let listen = listen.parse().unwrap();
+            let served = Served::start(Config { listen, ..Config::default() }, sample::state()).await;
+            let server = SocketAddr::new(asked.parse().unwrap(), served.address.port());
+            assert_eq!(served.udp_at(server, WEB).await.answers.len(), 1);
+            let own = served.udp_at(server, "ns.dns.cluster.local.").await;
+            let v4 = asked.parse::<std::net::Ipv4Addr>().is_ok();
+            assert_eq!(own.answers.len(), usize::from(v4));
+            served.end().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn serves_marked_stale_answers_without_quorum() {
+        let served = Served::start(loopback(), sample::state()).await;
+        assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
+        served.quorum.store(false, Ordering::Relaxed);
+        let begun = Instant::now();
+        let reply = served.udp(WEB).await;
+        assert!(begun.elapsed() >= READ_WAIT && begun.elapsed() < 8 * READ_WAIT, "{:?}", begun.elapsed());
+        assert_eq!((reply.metadata.response_code, reply.answers[0].ttl), (ResponseCode::NoError, 0));
+        assert!(!reply.edns.unwrap().options().options.is_empty());
+        served.quorum.store(true, Ordering::Relaxed);
+        assert_eq!(served.udp(WEB).await.answers[0].ttl, 5);
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn servfail_when_strict_or_too_stale() {
+        let strict = Config { stale: StalePolicy::Strict, ..loopback() };
+        let old = Config { max_stale: Duration::from_millis(200), ..loopback() };
+        for config in [strict, old] {
+            let served = Served::start(config, sample::state()).await;
+            served.quorum.store(false, Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_millis(250)).await;
+            let reply = served.udp(WEB).await;
+            assert_eq!((reply.metadata.response_code, reply.answers.len()), (ResponseCode::ServFail, 0));
+            served.end().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn servfail_before_cluster_is_initialized() {
+        let served = Served::start(loopback(), State::default()).await;
+        assert_eq!(served.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn burst_of_queries_shares_reads() {
+        let served = Served::start(loopback(), sample::state()).await;
+        let before = served.reads.load(Ordering::Relaxed);
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        socket.connect(served.address).await.unwrap();
+        let bytes = request(WEB).to_vec().unwrap();
+        for _ in 0..200 {
+            socket.send(&bytes).await.unwrap();
+        }
+        let mut buffer = [0; 2048];
+        for _ in 0..200 {
+            let one = tokio::time::timeout(Duration::from_secs(5), socket.recv(&mut buffer)).await;
+            assert!(one.unwrap().unwrap() > 12);
+        }
+        let reads = served.reads.load(Ordering::Relaxed) - before;
+        assert!(reads < 200, "{reads} reads");
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn survives_malformed_input() {
+        let served = Served::start(loopback(), sample::state()).await;
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        for length in [0, 1, 11, 12, 13, 40, 500, 5000] {
+            socket.send_to(&vec![0x5a; length], served.address).await.unwrap();
+            socket.send_to(&vec![0; length], served.address).await.unwrap();
+        }
+        // An oversized frame, and a connection that closes in the middle of a frame.
+        for bytes in [&[0xff, 0xff, 1, 2, 3][..], &[0, 40, 1]] {
+            let mut stream = TcpStream::connect(served.address).await.unwrap();
+            stream.write_all(bytes).await.unwrap();
+        }
+        assert_eq!(served.udp(WEB).await.answers.len(), 1);
+        served.end().await;
+    }
+
+    #[tokio::test]
+    async fn bind_errors_name_address_and_remedy() {
+        let served = Served::start(loopback(), sample::state()).await;
+        let message = Listeners::open(served.address).err().unwrap().to_string();
+        assert!(message.starts_with(&format!("can't listen on {} for DNS (TCP): ", served.address)), "{message}");
+        assert!(message.contains("--listen-dns"), "{message}");
+        served.end().await;
+        // Use a separate loopback address, because another test may hold this TCP port on 127.0.0.1.
+        let taken = std::net::UdpSocket::bind("127.53.0.1:0").unwrap();
+        let message = Listeners::open(taken.local_addr().unwrap()).err().unwrap().to_string();
+        assert!(message.contains("for DNS (UDP): "), "{message}");
+        let elsewhere = Listeners::open("192.0.2.1:0".parse().unwrap()).err().unwrap().to_string();
+        assert!(elsewhere.contains("no interface of this host"), "{elsewhere}");
+    }
+
+    #[tokio::test]
+    async fn rejects_invalid_zone() {
+        let (read, local): (ReadFn, LocalFn) =
+            (Arc::new(|| Box::pin(std::future::pending())), Arc::new(|| Some(sample::snapshot(State::default()))));
+        let config = Config { zone: "no zone".into(), ..loopback() };
+        assert!(matches!(Server::open(&config, read, local), Err(DnsError::Zone(_))));
+    }
+
+    #[tokio::test]
+    async fn fails_immediately_without_state() {
+        let read: ReadFn = Arc::new(|| Box::pin(std::future::ready(Err(ReadFailed("none yet".into())))));
+        let server = Server::open(&loopback(), read, Arc::new(|| None)).unwrap();
+        let (address, cancel) = (server.listeners.address(), CancellationToken::new());
+        let task = tokio::spawn(server.serve(cancel.clone()));
+        let (quorum, reads) = (Arc::default(), Arc::default());
+        let served = Served { address, quorum, reads, cancel, task };
+        let begun = Instant::now();
+        for name in [WEB, "nothing.default.svc.cluster.local."] {
+            assert_eq!(served.udp(name).await.metadata.response_code, ResponseCode::ServFail, "{name}");
+        }
+        assert!(begun.elapsed() < READ_WAIT, "{:?}", begun.elapsed());
+        served.end().await;
+    }
+}

@@ -1,0 +1,310 @@
+//! Pure functions that derive a Service's endpoints from pods and nodes.
+//!
+//! Invariant: after every entry, the Endpoints of a Service with a selector equal `derive(service, pods, nodes)`, apart
+//! from the endpoints that come from EndpointSlices (see `slices`).
+//!
+//! A pod contributes at most one endpoint or, in a dual-stack cluster, one for each of the Service's families (see
+//! [`endpoints`]). Its endpoints do not depend on other pods, which makes incremental updates cheap.
+//!
+//! The rules are those of the Kubernetes EndpointSlice controller, with one addition: an address is excluded if it is
+//! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.
+
+use crate::conflicts::{CIDR_CONFLICT, address_conflict};
+use crate::ranges::{Stack, family_of};
+use fairlead_proto::model::annotations;
+use fairlead_proto::v1::{
+    Condition, Container, ContainerPort, Endpoint, EndpointPort, Endpoints, Node, ObjectMeta, Pod, Service,
+    ServicePort, int_or_string,
+};
+use std::net::IpAddr;
+
+/// The label that Kubernetes' controllers set on the Endpoints of headless Services.
+const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
+/// The standard Kubernetes label for a node's zone.
+pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
+/// The cluster's settings that endpoints depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Rules {
+    /// The cluster's address families.
+    pub stack: Stack,
+    /// Whether a container port's `hostIP` is taken into account. True from machine version 9 on.
+    pub host_ips: bool,
+}
+
+impl From<Stack> for Rules {
+    /// The rules before machine version 9.
+    fn from(stack: Stack) -> Self {
+        Self { stack, host_ips: false }
+    }
+}
+
+/// Derives the complete Endpoints object of a Service. Its metadata has only the name, namespace and labels.
+pub fn derive<'a>(
+    service: &Service,
+    pods: impl Iterator<Item = &'a Pod>,
+    nodes: impl Fn(&str) -> Option<&'a Node>,
+    rules: impl Into<Rules>,
+) -> Endpoints {
+    let rules = rules.into();
+    let of_pod = |pod| endpoints(service, pod, node_of(pod).and_then(&nodes), rules);
+    record(service, pods.flat_map(of_pod).collect(), rules.stack)
+}
+
+/// Builds a Service's Endpoints object from the endpoints of its pods, sorted by address and pod name.
+pub(super) fn record(service: &Service, mut endpoints: Vec<Endpoint>, stack: Stack) -> Endpoints {
+    endpoints.shrink_to_fit();
+    endpoints.sort_by(|one, other| (&one.address, &one.pod_name).cmp(&(&other.address, &other.pod_name)));
+    let families = service.spec.as_ref().filter(|_| stack == Stack::Dual).map(|spec| spec.ip_families.clone());
+    Endpoints {
+        metadata: Some(metadata(service)),
+        endpoints,
+        derived: true,
+        ip_families: families.unwrap_or_default(),
+        ..Endpoints::default()
+    }
+}
+
+/// Returns true if the servers derive this Service's endpoints: it has a selector and is not of type ExternalName.
+#[must_use]
+pub fn is_derived(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|spec| !spec.selector.is_empty() && spec.r#type != "ExternalName")
+}
+
+/// Returns true if the pod is in the Service's namespace and matches its selector.
+#[must_use]
+pub fn selects(service: &Service, pod: &Pod) -> bool {
+    let (Some(of), Some(pod)) = (&service.metadata, &pod.metadata) else {
+        return false;
+    };
+    let selector = service.spec.as_ref().filter(|_| is_derived(service)).map(|spec| &spec.selector);
+    of.namespace == pod.namespace
+        && selector.is_some_and(|selector| selector.iter().all(|(label, value)| pod.labels.get(label) == Some(value)))
+}
+
+/// Returns the endpoints that a pod contributes to a Service. `node` is the pod's node, if it exists.
+#[must_use]
+pub fn endpoints(service: &Service, pod: &Pod, node: Option<&Node>, rules: impl Into<Rules>) -> Vec<Endpoint> {
+    let rules = rules.into();
+    let stack = rules.stack;
+    let Some(spec) = &service.spec else {
+        return Vec::new();
+    };
+    let without_node = node_of(pod).is_some() && node.is_none() && !spec.publish_not_ready_addresses;
+    if !selects(service, pod) || is_finished(pod) || without_node {
+        return Vec::new();
+    }
+    let has_family = |address: IpAddr| spec.ip_families.iter().any(|family| family == family_of(address));
+    let served = |address: &IpAddr| {
+        (stack == Stack::Single || has_family(*address))
+            && !has_condition(pod_conditions(pod), address_conflict(*address, stack))
+    };
+    let addresses = pod_addresses(pod, stack).into_iter().filter(served);
+    addresses.filter_map(|address| endpoint(service, pod, node, Location::of(pod, node, address, rules))).collect()
+}
+
+/// One of a pod's addresses, and how its ports are reached there.
+#[derive(Clone, Copy)]
+struct Location {
+    address: IpAddr,
+    /// The address belongs to the pod's host, so published ports are reached at their `hostPort`.
+    at_node: bool,
+    /// See [`Rules::host_ips`].
+    host_ips: bool,
+}
+
+impl Location {
+    fn of(pod: &Pod, node: Option<&Node>, address: IpAddr, rules: Rules) -> Self {
+        let is_nodes = node.is_some_and(|node| has_address(node, address));
+        let at_node = is_nodes || (rules.host_ips && is_published_at(pod, address));
+        Self { address, at_node, host_ips: rules.host_ips }
+    }
+
+    /// Orders the mappings of one container port: the one bound to this address first, then one bound to all addresses.
+    fn rank(self, port: &ContainerPort) -> u8 {
+        match port.host_ip.parse::<IpAddr>() {
+            _ if !self.host_ips => 0,
+            Ok(bound) if bound == self.address => 0,
+            Ok(bound) if !bound.is_unspecified() || bound.is_ipv4() != self.address.is_ipv4() => 2,
+            _ => 1,
+        }
+    }
+}
+
+/// Returns the pod's endpoint at one of its addresses, or `None` if a pod CIDR conflict excludes it.
+fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Location) -> Option<Endpoint> {
+    let publish = service.spec.as_ref().is_some_and(|spec| spec.publish_not_ready_addresses);
+    if !location.at_node && node.is_some_and(is_conflicted) {
+        return None;
+    }
+    let metadata = pod.metadata.as_ref()?;
+    let spec = pod.spec.as_ref();
+    let service_metadata = service.metadata.as_ref()?;
+    let serving = has_condition(pod_conditions(pod), "Ready");
+    let terminating = !metadata.deletion_timestamp.is_empty() || node.is_some_and(is_draining);
+    let named =
+        spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
+    let ports = service.spec.iter().flat_map(|spec| &spec.ports);
+    let mut ports: Vec<EndpointPort> = ports.filter_map(|port| endpoint_port(port, pod, location)).collect();
+    // Most endpoints have one port, but a new `Vec` has capacity for four. That wastes megabytes in a large cluster.
+    ports.shrink_to_fit();
+    Some(Endpoint {
+        address: location.address.to_string(),
+        node_name: node_of(pod).unwrap_or_default().to_owned(),
+        zone: node.and_then(|node| node.metadata.as_ref()?.labels.get(ZONE_LABEL).cloned()).unwrap_or_default(),
+        hostname: named.map(|spec| spec.hostname.clone()).unwrap_or_default(),
+        pod_name: metadata.name.clone(),
+        pod_uid: metadata.uid.clone(),
+        ready: publish || (serving && !terminating),
+        serving,
+        terminating,
+        ports,
+        weight: weight(metadata),
+        lost: node.is_some_and(is_silent),
+        slice: String::new(),
+    })
+}
+
+/// Returns a pod's relative share of new connections, or `None` if it has no valid weight annotation.
+fn weight(metadata: &ObjectMeta) -> Option<u32> {
+    annotations::parse_weight(metadata.annotations.get(annotations::WEIGHT)?)
+}
+
+/// Returns the metadata that a derived Endpoints object inherits from its Service.
+pub(super) fn metadata(service: &Service) -> ObjectMeta {
+    let none = ObjectMeta::default();
+    let of = service.metadata.as_ref().unwrap_or(&none);
+    let mut labels = of.labels.clone();
+    if service.spec.as_ref().is_some_and(|spec| spec.cluster_ip == "None") {
+        labels.insert(HEADLESS_LABEL.to_owned(), String::new());
+    } else {
+        labels.remove(HEADLESS_LABEL);
+    }
+    ObjectMeta { name: of.name.clone(), namespace: of.namespace.clone(), labels, ..ObjectMeta::default() }
+}
+
+/// Returns the name of the node that a pod is bound to, whether or not that node exists.
+#[must_use]
+pub fn node_of(pod: &Pod) -> Option<&str> {
+    pod.spec.as_ref().map(|spec| spec.node_name.as_str()).filter(|node| !node.is_empty())
+}
+
+/// Returns a pod's addresses: its first one or, in a dual-stack cluster, its first one of each family. Empty if it has
+/// no address yet.
+#[must_use]
+pub fn pod_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
+    let Some(status) = &pod.status else {
+        return Vec::new();
+    };
+    let listed = std::iter::once(&status.pod_ip).chain(status.pod_ips.iter().map(|pod_ip| &pod_ip.ip));
+    let mut addresses: Vec<IpAddr> = Vec::new();
+    for address in listed.filter_map(|text| text.parse::<IpAddr>().ok()) {
+        let is_more = match stack {
+            Stack::Single => addresses.is_empty(),
+            Stack::Dual => addresses.iter().all(|chosen| chosen.is_ipv4() != address.is_ipv4()),
+        };
+        addresses.extend(is_more.then_some(address));
+    }
+    addresses
+}
+
+/// Returns the addresses that a pod must not share with a pod on another node. Empty if the pod is unbound, has
+/// finished or uses the host network.
+pub(super) fn claimed_addresses(pod: &Pod, stack: Stack) -> Vec<IpAddr> {
+    let own_network = !pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+    if own_network && node_of(pod).is_some() && !is_finished(pod) { pod_addresses(pod, stack) } else { Vec::new() }
+}
+
+/// Returns true if the pod's phase is Succeeded or Failed.
+pub fn is_finished(pod: &Pod) -> bool {
+    pod.status.as_ref().is_some_and(|status| matches!(status.phase.as_str(), "Succeeded" | "Failed"))
+}
+
+/// Returns true if the condition is present with status True.
+pub(super) fn has_condition(conditions: &[Condition], name: &str) -> bool {
+    conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
+}
+
+fn pod_conditions(pod: &Pod) -> &[Condition] {
+    pod.status.as_ref().map_or(&[], |status| &status.conditions)
+}
+
+/// Returns true if the node has the [`CIDR_CONFLICT`] condition.
+pub(super) fn is_conflicted(node: &Node) -> bool {
+    node.status.as_ref().is_some_and(|status| has_condition(&status.conditions, CIDR_CONFLICT))
+}
+
+/// Returns true if the node's Ready condition is Unknown, which means that its lease expired.
+fn is_silent(node: &Node) -> bool {
+    let conditions = node.status.iter().flat_map(|status| &status.conditions);
+    conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "Unknown")
+}
+
+/// Returns true if the node is being drained, so that its pods get no new connections.
+fn is_draining(node: &Node) -> bool {
+    node.metadata.as_ref().is_some_and(|metadata| metadata.annotations.contains_key(annotations::DRAIN))
+}
+
+fn has_address(node: &Node, address: IpAddr) -> bool {
+    let listed = node.status.iter().flat_map(|status| &status.addresses);
+    listed.filter_map(|entry| entry.address.parse::<IpAddr>().ok()).any(|parsed| parsed == address)
+}
+
+/// Resolves a Service port for one pod. Returns `None` if the target is a named port that the pod does not have.
+fn endpoint_port(port: &ServicePort, pod: &Pod, location: Location) -> Option<EndpointPort> {
+    let target = port.target_port.as_ref().and_then(|target| target.value.as_ref());
+    let protocol = protocol(&port.protocol);
+    let number = match target {
+        Some(int_or_string::Value::Str(name)) if !name.is_empty() => {
+            containers(pod)
+                .flat_map(|container| &container.ports)
+                .find(|one| one.name == *name && self::protocol(&one.protocol) == protocol)?
+                .container_port
+        }
+        Some(int_or_string::Value::Int(number)) if *number != 0 => *number,
+        _ => port.port,
+    };
+    let host_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network);
+    let published = host_ports(pod)
+        .filter(|one| one.container_port == number && self::protocol(&one.protocol) == protocol)
+        .min_by_key(|one| location.rank(one))
+        .filter(|_| location.at_node && !host_network);
+    Some(EndpointPort {
+        name: port.name.clone(),
+        port: published.map_or(number, |mapping| mapping.host_port),
+        protocol: protocol.to_owned(),
+        app_protocol: port.app_protocol.clone(),
+    })
+}
+
+/// Returns the container ports that are published on the host.
+pub(super) fn host_ports(pod: &Pod) -> impl Iterator<Item = &ContainerPort> {
+    containers(pod).flat_map(|one| &one.ports).filter(|port| port.host_port != 0)
+}
+
+/// Returns true if the pod publishes a port with this address as its `hostIP`.
+pub(super) fn is_published_at(pod: &Pod, address: IpAddr) -> bool {
+    host_ports(pod).any(|port| port.host_ip.parse::<IpAddr>() == Ok(address))
+}
+
+/// Returns the containers whose ports can be targets: regular containers and sidecars (restartable init containers).
+fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let spec = pod.spec.iter();
+    let sidecars = spec.clone().flat_map(|spec| &spec.init_containers).filter(|one| one.restart_policy == "Always");
+    spec.flat_map(|spec| &spec.containers).chain(sidecars)
+}
+
+fn protocol(written: &str) -> &str {
+    if written.is_empty() { "TCP" } else { written }
+}
+
+/// Returns true if two versions of a node produce the same endpoints.
+pub(super) fn same_for_endpoints(old: Option<&Node>, new: Option<&Node>) -> bool {
+    let facts = |node: &Node| {
+        let zone = node.metadata.as_ref().and_then(|metadata| metadata.labels.get(ZONE_LABEL).cloned());
+        let addresses: Vec<String> =
+            node.status.iter().flat_map(|status| &status.addresses).map(|one| one.address.clone()).collect();
+        (zone, addresses, is_conflicted(node), is_silent(node), is_draining(node))
+    };
+    old.map(facts) == new.map(facts)
+}

@@ -1,0 +1,462 @@
+//! The history of recent changes (the event window), from which watches resume and deltas are computed.
+//!
+//! It is a persistent data structure, so cloning is O(1). It depends only on the log, so it is the same on every
+//! server.
+//!
+//! Invariant: the history holds exactly one event for every revision after [`History::compacted`]. It holds at most
+//! [`MAX_HISTORY_EVENTS`] events and, unless only the newest event remains, at most [`MAX_HISTORY_BYTES`] of encoded
+//! objects. Storage holds the same events, each written in the same batch as its change.
+//!
+//! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
+
+use crate::chunked_queue::Dense;
+use crate::{Change, Encoded, Packed, encode_event, is_kept_whole};
+use fairlead_proto::internal::v1::StoredEvent;
+use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::v1::{Kind, Object};
+use rpds::RedBlackTreeMapSync;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Maximum number of events in the history.
+pub const WINDOW: u64 = 16_384;
+/// Maximum encoded size of the objects in the history, in bytes. Without it, large Endpoints objects could exhaust the
+/// memory long before [`MAX_HISTORY_EVENTS`] is reached.
+pub const WINDOW_BYTES: usize = 256 << 20;
+/// The number of newest events that are cached decoded. Thousands of up-to-date watchers and nodes read these, and
+/// would otherwise each decode them.
+const RECENT: u64 = 1_024;
+
+/// The recent changes of a cluster, in revision order.
+#[derive(Clone, Debug, Default)]
+pub struct History {
+    events: Dense<Arc<Event>>,
+    compacted: u64,
+    bytes: usize,
+    /// The revision of the latest deletion of each namespace that was deleted within the history.
+    ended: RedBlackTreeMapSync<String, u64>,
+}
+
+/// One encoded change. `old` shares its allocation with `new` of the object's previous event.
+#[derive(Debug)]
+struct Event {
+    at_ms: u64,
+    key: Key,
+    old: Option<Packed>,
+    new: Option<Packed>,
+    by: Arc<str>,
+    /// The decoded change, while it is among the newest [`DECODED_EVENTS`].
+    recent: Mutex<Option<Arc<Change>>>,
+}
+
+impl Event {
+    fn change(&self, revision: u64) -> Arc<Change> {
+        let recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        recent.unwrap_or_else(|| {
+            let [old, new] = [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::object));
+            let encoded = Encoded { old: self.old.clone(), new: self.new.clone() };
+            let (at_ms, key, by) = (self.at_ms, self.key.clone(), self.by.clone());
+            Arc::new(Change { revision, at_ms, key, old, new, by, encoded })
+        })
+    }
+
+    /// Returns the object as it was before this event.
+    fn before(&self) -> Option<ObjectRef> {
+        match &*self.recent.lock().unwrap_or_else(PoisonError::into_inner) {
+            Some(change) => change.old.clone(),
+            None => self.old.as_ref().map(Packed::object),
+        }
+    }
+
+    /// Returns true if this event deleted a namespace.
+    fn is_end(&self) -> bool {
+        self.key.kind == Kind::Namespace && self.new.is_none()
+    }
+
+    /// Returns the number of bytes that this event counts towards [`MAX_HISTORY_BYTES`].
+    fn cost(&self) -> usize {
+        self.new.as_ref().or(self.old.as_ref()).map_or(0, |packed| packed.bytes().len())
+    }
+}
+
+/// The requested events are no longer in the history. The caller must read the full state again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("events up to revision {oldest} have been compacted")]
+pub struct Compacted {
+    /// The oldest revision from which a watch can resume.
+    pub oldest: u64,
+}
+
+/// Why stored events do not form a valid history.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HistoryError {
+    /// The event with this revision has no object.
+    #[error("the stored event at revision {0} has no object")]
+    Empty(u64),
+    /// A revision is missing or duplicated.
+    #[error("the stored history has a gap: revision {found} follows revision {after}")]
+    Gap {
+        /// The last revision before the gap.
+        after: u64,
+        /// The revision of the event that followed it.
+        found: u64,
+    },
+}
+
+impl History {
+    /// Appends a change and evicts the oldest events that exceed the limits.
+    ///
+    /// Returns the new compaction revision if any were evicted. A large event can evict several.
+    pub fn push(&mut self, change: &Arc<Change>) -> Option<u64> {
+        let recent = Mutex::new(Some(change.clone()));
+        let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
+        // For kinds that the state stores encoded, `old` already shares its bytes with the event that wrote it.
+        let old = if is_kept_whole(key.kind) { self.once(old, change.old.as_deref()) } else { old };
+        self.add(change.revision, Event { at_ms, key, old, new, by: change.by.clone(), recent })
+    }
+
+    /// Returns the encoding of `old` held by the event that wrote it, so that both share one allocation. Falls back to
+    /// `encoded`.
+    fn once(&self, encoded: Option<Packed>, old: Option<&Object>) -> Option<Packed> {
+        let written = old.and_then(|old| self.events.get(old.metadata().revision));
+        let same = written.and_then(|event| event.new.as_ref()).filter(|same| encoded.as_ref() == Some(same));
+        same.cloned().or(encoded)
+    }
+
+    fn add(&mut self, revision: u64, event: Event) -> Option<u64> {
+        let before = self.compacted;
+        self.insert(revision, event);
+        if let Some(event) = revision.checked_sub(RECENT).and_then(|left| self.events.get(left)) {
+            event.recent.lock().unwrap_or_else(PoisonError::into_inner).take();
+        }
+        while self.len() > WINDOW || (self.bytes > WINDOW_BYTES && self.len() > 1) {
+            let Some((revision, event)) = self.events.pop() else { break };
+            self.bytes = self.bytes.saturating_sub(event.cost());
+            self.compacted = revision;
+            if event.is_end() && self.ended(&event.key.name) == revision {
+                self.ended.remove_mut(&event.key.name);
+            }
+        }
+        (self.compacted > before).then_some(self.compacted)
+    }
+
+    fn insert(&mut self, revision: u64, event: Event) {
+        self.bytes = self.bytes.saturating_add(event.cost());
+        if event.is_end() {
+            self.ended.insert_mut(event.key.name.clone(), revision);
+        }
+        self.events.put(revision, Arc::new(event));
+    }
+
+    /// Returns the compaction revision. Events at or below it have been evicted.
+    #[must_use]
+    pub fn compacted(&self) -> u64 {
+        self.compacted
+    }
+
+    /// Returns the revision at which a namespace with this name was last deleted, or 0 if the history has no such
+    /// deletion.
+    #[must_use]
+    pub fn ended(&self, namespace: &str) -> u64 {
+        self.ended.get(namespace).copied().unwrap_or_default()
+    }
+
+    /// Returns all changes after `revision`, in order. There are none if it is the newest or a future revision.
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if some of them have been evicted.
+    pub fn after(&self, revision: u64) -> Result<impl Iterator<Item = Arc<Change>> + '_, Compacted> {
+        Ok(self.events_after(revision)?.map(|(revision, event)| event.change(revision)))
+    }
+
+    /// Like [`Self::after`], but for one object. The events of other objects are not decoded.
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if events after that revision have been evicted.
+    pub fn of<'a>(&'a self, key: &'a Key, after: u64) -> Result<impl Iterator<Item = Arc<Change>> + 'a, Compacted> {
+        let own = self.events_after(after)?.filter(|(_, event)| event.key == *key);
+        Ok(own.map(|(revision, event)| event.change(revision)))
+    }
+
+    /// Returns each object that changed after `revision`, as it was at that revision, or `None` for one that did not
+    /// exist then.
+    ///
+    /// # Errors
+    /// Returns [`Compacted`] if events after that revision have been evicted.
+    pub fn before(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
+        let mut before = BTreeMap::new();
+        for (_, event) in self.events_after(revision)? {
+            if !before.contains_key(&event.key) {
+                before.insert(event.key.clone(), event.before());
+            }
+        }
+        Ok(before)
+    }
+
+    fn events_after(&self, revision: u64) -> Result<impl Iterator<Item = (u64, &Arc<Event>)>, Compacted> {
+        if revision < self.compacted {
+            return Err(Compacted { oldest: self.compacted });
+        }
+        Ok(self.events.from(revision.saturating_add(1)))
+    }
+
+    /// Returns the number of events.
+    #[must_use]
+    pub fn len(&self) -> u64 {
+        self.events.numbers().count() as u64
+    }
+
+    /// Returns true if there are no events.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.events.numbers().is_empty()
+    }
+
+    /// Returns all events as snapshot records, oldest first.
+    pub fn records(&self) -> impl Iterator<Item = StoredEvent> + '_ {
+        self.events.from(0).map(|(revision, event)| event.change(revision).to_stored())
+    }
+
+    /// Like [`Self::records`], but returns each record encoded.
+    pub fn encoded(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
+        let event = |(revision, event): (u64, &Arc<Event>)| {
+            let head = StoredEvent { revision, at_ms: event.at_ms, ..StoredEvent::default() };
+            encode_event(&head, &event.by, (&event.old, &event.new))
+        };
+        self.events.from(0).map(event)
+    }
+
+    /// Returns the revision of the newest event, or the compaction revision if there are no events.
+    #[must_use]
+    pub fn newest(&self) -> u64 {
+        self.events.numbers().next_back().unwrap_or(self.compacted)
+    }
+
+    /// Builds a history from records in revision order. Records at or below `compacted` are skipped.
+    ///
+    /// # Errors
+    /// Returns [`HistoryError`] unless the records follow `compacted` without a gap and each has an object.
+    #[cfg(test)]
+    pub fn from_records(compacted: u64, records: impl IntoIterator<Item = StoredEvent>) -> Result<Self, HistoryError> {
+        let mut restoring = Restoring::new(compacted);
+        for record in records {
+            restoring.add(record, |_| None)?;
+        }
+        restoring.finish(|_| None)
+    }
+}
+
+/// Builds a [`History`] from stored events in revision order.
+///
+/// The `lookup` parameter of its methods returns the current encoding of an object. Equal encodings share one
+/// allocation.
+pub struct Restoring {
+    history: History,
+    /// The revision of each object's newest event, if that event was stored without the new object.
+    unfinished: BTreeMap<Key, u64>,
+}
+
+impl Restoring {
+    /// Creates an empty loader that skips records at or below `compacted`.
+    #[must_use]
+    pub fn new(compacted: u64) -> Self {
+        Self { history: History { compacted, ..History::default() }, unfinished: BTreeMap::new() }
+    }
+
+    /// Adds the next stored event.
+    ///
+    /// # Errors
+    /// Returns [`HistoryError`] if it does not directly follow the newest event or has no object.
+    pub fn add(&mut self, record: StoredEvent, held: impl Fn(&Key) -> Option<Packed>) -> Result<(), HistoryError> {
+        let (after, found) = (self.history.newest(), record.revision);
+        if found <= self.history.compacted {
+            return Ok(());
+        }
+        if found != after.saturating_add(1) {
+            return Err(HistoryError::Gap { after, found });
+        }
+        let (old, new) = (record.old.as_ref(), record.new.as_ref());
+        let known = new.or(old).filter(|object| object.kind.is_some());
+        let key = known.ok_or(HistoryError::Empty(found))?.key();
+        let old = self.history.once(old.map(Packed::new), old);
+        if let (Some(before), Some(old)) = (self.unfinished.remove(&key), &old) {
+            self.complete(before, old.clone());
+        }
+        if record.new_follows {
+            self.unfinished.insert(key.clone(), found);
+        }
+        let new = new.map(Packed::new);
+        let new = new.map(|new| held(&key).filter(|same| *same == new).unwrap_or(new));
+        // Use the old object as a placeholder until the new one is known. `None` would mean a deletion.
+        let new = if record.new_follows { old.clone() } else { new };
+        let (at_ms, by) = (record.at_ms, record.by.into());
+        self.history.insert(found, Event { at_ms, key, old, new, by, recent: Mutex::default() });
+        Ok(())
+    }
+
+    /// Fills in the new object of an event that was stored without it.
+    fn complete(&mut self, revision: u64, new: Packed) {
+        let Some(event) = self.history.events.get(revision).cloned() else { return };
+        let (key, old, by) = (event.key.clone(), event.old.clone(), event.by.clone());
+        self.history.bytes = self.history.bytes.saturating_sub(event.cost());
+        let event = Event { at_ms: event.at_ms, key, old, new: Some(new), by, recent: Mutex::default() };
+        self.history.insert(revision, event);
+    }
+
+    /// Returns the revision of the newest event, or the compaction revision if there are no events.
+    #[must_use]
+    pub fn newest(&self) -> u64 {
+        self.history.newest()
+    }
+
+    /// Completes the events that still lack their new object from the current state, and returns the history.
+    ///
+    /// # Errors
+    /// Returns [`HistoryError::Empty`] if such an object is missing from the state.
+    pub fn finish(mut self, held: impl Fn(&Key) -> Option<Packed>) -> Result<History, HistoryError> {
+        for (key, revision) in std::mem::take(&mut self.unfinished) {
+            let new = held(&key).ok_or(HistoryError::Empty(revision))?;
+            self.complete(revision, new);
+        }
+        Ok(self.history)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{Namespace, ObjectMeta};
+    use proptest::prelude::*;
+    use prost::Message as _;
+
+    fn object(revision: u64, bytes: usize) -> ObjectRef {
+        let metadata =
+            ObjectMeta { name: "x".into(), revision, last_applied: "y".repeat(bytes), ..ObjectMeta::default() };
+        Arc::new(Object::from(Namespace { metadata: Some(metadata), ..Namespace::default() }))
+    }
+
+    fn change(revision: u64, bytes: usize) -> Change {
+        let (old, new) = ((revision > 1).then(|| object(revision - 1, 0)), Some(object(revision, bytes)));
+        let encode = |object: &Option<ObjectRef>| object.as_deref().map(Packed::new);
+        let encoded = Encoded { old: encode(&old), new: encode(&new) };
+        let (key, by) = (Key::new(Kind::Namespace, "", "x"), format!("user:{revision}").into());
+        Change { revision, at_ms: revision, key, old, new, by, encoded }
+    }
+
+    fn add(history: &mut History, change: Change) -> Option<u64> {
+        history.push(&Arc::new(change))
+    }
+
+    fn of(count: u64) -> History {
+        let mut history = History::default();
+        for revision in 1..=count {
+            add(&mut history, change(revision, 0));
+        }
+        history
+    }
+
+    #[test]
+    fn retains_newest_events_and_reports_compaction() {
+        let mut history = of(WINDOW);
+        assert_eq!((history.compacted(), history.len()), (0, WINDOW));
+        assert_eq!(add(&mut history, change(WINDOW + 1, 0)), Some(1));
+        for revision in WINDOW + 2..=WINDOW + 10 {
+            assert_eq!(add(&mut history, change(revision, 0)), Some(revision - WINDOW));
+        }
+        assert_eq!(history.after(9).err(), Some(Compacted { oldest: 10 }));
+        assert_eq!(history.after(10).unwrap().count() as u64, WINDOW);
+        let last: Vec<_> = history.after(WINDOW + 8).unwrap().map(|change| change.revision).collect();
+        assert_eq!(last, [WINDOW + 9, WINDOW + 10]);
+        assert_eq!(history.after(u64::MAX).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn events_are_unchanged_after_leaving_decoded_cache() {
+        let count = RECENT + 10;
+        let history = of(count);
+        for (revision, event) in (1..).zip(history.after(0).unwrap()) {
+            assert_eq!(*event, change(revision, 0));
+        }
+        let is_recent = |revision: u64| history.events.get(revision).unwrap().recent.lock().unwrap().is_some();
+        assert!(!is_recent(count - RECENT) && is_recent(count - RECENT + 1));
+        let (key, other) = (Key::new(Kind::Namespace, "", "x"), Key::new(Kind::Namespace, "", "y"));
+        let found = |key: &Key| history.of(key, 7).unwrap().map(|change| change.revision).collect::<Vec<_>>();
+        assert_eq!((found(&key).first(), found(&key).len() as u64, found(&other).len()), (Some(&8), count - 7, 0));
+        assert_eq!(history.of(&key, 0).unwrap().count() as u64, count);
+        assert_eq!(history.before(7).unwrap(), BTreeMap::from([(key.clone(), Some(object(7, 0)))]));
+        assert_eq!(history.before(0).unwrap(), BTreeMap::from([(key, None)]));
+    }
+
+    #[test]
+    fn consecutive_events_share_encoded_objects() {
+        let now = Packed::new(&object(10, 0));
+        let mut restoring = Restoring::new(0);
+        for record in of(10).records() {
+            restoring.add(record, |_| Some(now.clone())).unwrap();
+        }
+        let history = restoring.finish(|_| None).unwrap();
+        let place = |packed: &Option<Packed>| packed.as_ref().unwrap().bytes().as_ptr();
+        for history in [&of(10), &history] {
+            let event = |revision: u64| history.events.get(revision).unwrap();
+            assert!((1..10).all(|revision| place(&event(revision).new) == place(&event(revision + 1).old)));
+        }
+        assert_eq!(place(&history.events.get(10).unwrap().new), now.bytes().as_ptr());
+    }
+
+    #[test]
+    fn oversized_event_evicts_others_but_not_itself() {
+        let mut history = of(10);
+        assert_eq!(add(&mut history, change(11, WINDOW_BYTES)), Some(10));
+        assert_eq!((history.len(), history.compacted()), (1, 10));
+        assert_eq!(add(&mut history, change(12, 0)), Some(11));
+        assert_eq!(history.after(11).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn loading_rejects_gaps_and_skips_compacted_records() {
+        let mut records: Vec<_> = of(10).records().collect();
+        assert_eq!(History::from_records(4, records.clone()).unwrap().len(), 6);
+        records.remove(6);
+        assert_eq!(History::from_records(0, records.clone()).err(), Some(HistoryError::Gap { after: 6, found: 8 }));
+        records.truncate(3);
+        records[2].new = None;
+        records[2].old = None;
+        assert_eq!(History::from_records(0, records).err(), Some(HistoryError::Empty(3)));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn resume_yields_each_later_event_once(count in 0_u64..200, from in 0_u64..210) {
+            let history = of(count);
+            let seen: Vec<u64> = history.after(from).unwrap().map(|change| change.revision).collect();
+            prop_assert_eq!(seen, (from + 1..=count).collect::<Vec<_>>());
+        }
+
+        #[test]
+        fn restores_events_stored_without_new_object(count in 0_u64..100, cut in any::<u64>()) {
+            let history = of(count);
+            let last = history.events.from(0).last().and_then(|(_, event)| event.new.clone());
+            // Simulate compaction at an arbitrary revision.
+            let mut restoring = Restoring::new(cut % (count + 1));
+            for change in history.after(0).unwrap() {
+                restoring.add(StoredEvent::decode(&*change.encode_stored()).unwrap(), |_| None).unwrap();
+            }
+            let again = restoring.finish(|_| last.clone()).unwrap();
+            let kept = history.after(again.compacted()).unwrap().collect::<Vec<_>>();
+            prop_assert_eq!(again.after(again.compacted()).unwrap().collect::<Vec<_>>(), kept);
+            prop_assert_eq!(again.ended("x"), 0, "the namespace was updated, not deleted");
+            prop_assert_eq!(again.bytes, again.events.from(0).map(|(_, event)| event.cost()).sum::<usize>());
+        }
+
+        #[test]
+        fn records_round_trip(count in 0_u64..100) {
+            let history = of(count);
+            let again = History::from_records(history.compacted(), history.records()).unwrap();
+            prop_assert_eq!(again.compacted(), history.compacted());
+            prop_assert_eq!(again.bytes, history.bytes);
+            prop_assert_eq!(again.after(0).unwrap().collect::<Vec<_>>(), history.after(0).unwrap().collect::<Vec<_>>());
+        }
+    }
+}

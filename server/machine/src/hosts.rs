@@ -1,0 +1,106 @@
+//! Host reports in the Node object: the stored report, and the conditions and addresses that it adds to the status.
+//!
+//! INVARIANT: a stored report lists none of the node's primary addresses (those of its Hello). The primary addresses are
+//! therefore the `InternalIP`s that the report does not list.
+
+use crate::conflicts::set_condition;
+use crate::transaction::Draft;
+use crate::{Done, State, outcome};
+use fairlead_proto::internal::v1::{Rejection, ReportHost};
+use fairlead_proto::model::{Key, host};
+use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
+use prost::Message as _;
+use std::net::IpAddr;
+
+const INTERNAL_IP: &str = "InternalIP";
+
+/// Stores a report, unless a newer stream of the node has replaced the one that carried it.
+pub(super) fn report_host(draft: &mut Draft<'_>, command: &ReportHost) -> Result<Done, Rejection> {
+    let key = Key::new(Kind::Node, "", &command.node);
+    let lease = draft.state.lease(&command.node).filter(|lease| !lease.expired);
+    let (Some(lease), Some(node)) = (lease, draft.state.node(&command.node)) else {
+        return Err(outcome::conflict(
+            &key,
+            "it has no live lease; its agent must reconnect before it reports its host",
+        ));
+    };
+    if !lease.stream.is_empty() && lease.stream != command.stream {
+        return Err(outcome::conflict(&key, "the host report is from a stream that a newer one has replaced"));
+    }
+    let report = command.report.as_ref().map(host::normalize).unwrap_or_default();
+    let node = with_report(node, report, &draft.now());
+    Ok(Done::configured(draft.write(node.into()).is_some()))
+}
+
+/// Returns true if storing a normalized report would not change the node.
+#[must_use]
+pub fn is_stored(state: &State, node: &str, report: &HostReport) -> bool {
+    state.node(node).is_some_and(|node| with_report(node, report.clone(), "") == *node)
+}
+
+/// Returns the addresses of the node's latest Hello.
+pub(super) fn primary_addresses(node: &Node) -> Vec<String> {
+    let secondary = host::stored_report(node).addresses;
+    let listed = node.status.iter().flat_map(|status| &status.addresses);
+    let primary = listed.filter(|one| one.r#type == INTERNAL_IP && !secondary.contains(&one.address));
+    primary.map(|one| one.address.clone()).collect()
+}
+
+/// Replaces a node's primary addresses. The secondary ones stay until the next report.
+pub(super) fn set_primary_addresses(node: &mut Node, name: &str, primary: &[String]) {
+    let mut report = host::stored_report(node);
+    remove_primary(&mut report, primary);
+    let hostname = NodeAddress { r#type: "Hostname".to_owned(), address: name.to_owned() };
+    let addresses = primary.iter().chain(&report.addresses).map(|address| internal_ip(address));
+    node.status.get_or_insert_default().addresses = addresses.chain([hostname]).collect();
+    node.host_report = report.encode_to_vec();
+}
+
+fn with_report(node: &Node, mut report: HostReport, now: &str) -> Node {
+    let old = host::stored_report(node);
+    remove_primary(&mut report, &primary_addresses(node));
+    let mut node = node.clone();
+    let status = node.status.get_or_insert_default();
+
+    status.addresses.retain(|one| one.r#type != INTERNAL_IP || !old.addresses.contains(&one.address));
+    let end = status.addresses.iter().rposition(|one| one.r#type == INTERNAL_IP).map_or(0, |last| last + 1);
+    status.addresses.splice(end..end, report.addresses.iter().map(|address| internal_ip(address)));
+
+    let lists = |report: &HostReport, name: &str| report.conditions.iter().any(|condition| condition.r#type == name);
+    status.conditions.retain(|existing| lists(&report, &existing.r#type) || !lists(&old, &existing.r#type));
+    for condition in &report.conditions {
+        set_condition(&mut status.conditions, node_condition(condition, now));
+    }
+    node.host_report = report.encode_to_vec();
+    node
+}
+
+fn remove_primary(report: &mut HostReport, primary: &[String]) {
+    let primary: Vec<IpAddr> = primary.iter().filter_map(|text| text.parse().ok()).collect();
+    report.addresses.retain(|text| text.parse::<IpAddr>().is_ok_and(|address| !primary.contains(&address)));
+}
+
+fn internal_ip(address: &str) -> NodeAddress {
+    NodeAddress { r#type: INTERNAL_IP.to_owned(), address: address.to_owned() }
+}
+
+fn node_condition(condition: &HostCondition, now: &str) -> Condition {
+    let status = match condition.state() {
+        HostConditionState::Ok | HostConditionState::Warning => "True",
+        HostConditionState::Failing => "False",
+        HostConditionState::Unknown => "Unknown",
+    };
+    let message = match (condition.message.as_str(), condition.fix.as_str()) {
+        (message, "") => message.to_owned(),
+        ("", fix) => format!("fix: {fix}"),
+        (message, fix) => format!("{message}; fix: {fix}"),
+    };
+    Condition {
+        r#type: condition.r#type.clone(),
+        status: status.to_owned(),
+        reason: condition.reason.clone(),
+        message,
+        last_transition_time: now.to_owned(),
+        ..Condition::default()
+    }
+}

@@ -1,0 +1,387 @@
+//! The replicated state machine: the cluster [`State`] and [`apply`], the pure function that changes it.
+//!
+//! Invariants, which the tests check against randomly generated command sequences:
+//! - [`apply`] is total and deterministic. It uses no clock, randomness, IO or unordered map, and it can reject an
+//!   entry but cannot fail. Two servers that applied the same entries have the same digest.
+//! - Revisions have no gaps. An entry that changes k objects takes k consecutive revisions, with each cause before its
+//!   effects.
+//! - The pools match the Services. Every ClusterIP and NodePort in use has exactly one owner, and no others are
+//!   allocated.
+//! - The Endpoints of a Service with a selector equal [`derive::derive`] of its pods and nodes. The Endpoints of every
+//!   Service end with the endpoints from its EndpointSlices (see [`slices`]).
+//! - `from_records(records(s)) == s`, with the same digest.
+
+pub mod access;
+pub mod allocate;
+mod chunked_queue;
+mod conflicts;
+mod dedupe;
+mod delete;
+pub mod derive;
+mod families;
+pub mod history;
+pub mod hosts;
+pub mod members;
+mod nodes;
+mod outcome;
+mod packed;
+mod put;
+pub mod ranges;
+mod readdress;
+pub(crate) mod records;
+pub mod reservations;
+mod service;
+pub mod slices;
+mod state;
+mod transaction;
+pub mod version;
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use conflicts::{ADDRESS_CONFLICT, CIDR_CONFLICT, IPV6_CONFLICT};
+pub(crate) use delete::check_expected;
+pub(crate) use outcome::modified;
+pub use packed::{Held, Packed, is_kept_whole};
+use records::Loading;
+pub use records::{DecodeError, FORMAT_VERSION};
+pub(crate) use service::is_headless;
+pub use state::{Settings, State};
+pub use version::MACHINE_VERSION;
+
+use crate::history::History;
+use fairlead_proto::internal::v1::{
+    Entry, InitCluster, Outcome, Rejection, StateMeta, StateRecord, StoredEvent, command, state_record,
+};
+use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::v1::{Kind, Namespace, NamespaceStatus, ObjectMeta, WriteEffect};
+use fairlead_proto::wire::begin_field;
+use prost::Message as _;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use transaction::Draft;
+
+/// Namespaces that every cluster has and that cannot be deleted.
+pub const STANDING_NAMESPACES: [&str; 2] = ["default", "kube-system"];
+
+/// One change that a log entry made to one object. Each change has its own revision.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Change {
+    /// The cluster revision after this change.
+    pub revision: u64,
+    /// The entry's timestamp, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The key of the changed object.
+    pub key: Key,
+    /// The object before the change, or `None` if it was created.
+    pub old: Option<ObjectRef>,
+    /// The object after the change, or `None` if it was deleted.
+    pub new: Option<ObjectRef>,
+    /// The identity that requested the change. Empty if the servers made it themselves.
+    pub by: Arc<str>,
+    /// The encoded forms of `old` and `new`.
+    pub encoded: Encoded,
+}
+
+/// Protobuf field tags of the [`StateRecord`] variants.
+const META_RECORD: u32 = 1;
+const OBJECT_RECORD: u32 = 2;
+const EVENT_RECORD: u32 = 3;
+/// Protobuf field tags of `old`, `new` and `by` in [`StoredEvent`].
+const OLD: u32 = 3;
+const NEW: u32 = 4;
+const BY: u32 = 5;
+
+impl Change {
+    /// Converts the change to a complete [`StoredEvent`], as used in snapshots.
+    #[must_use]
+    pub fn to_stored(&self) -> StoredEvent {
+        StoredEvent {
+            revision: self.revision,
+            at_ms: self.at_ms,
+            old: self.old.as_deref().cloned(),
+            new: self.new.as_deref().cloned(),
+            by: self.by.to_string(),
+            new_follows: false,
+        }
+    }
+
+    /// Encodes the change as a [`StoredEvent`] for the member's local storage.
+    ///
+    /// Every member writes every change, so an update omits the new object to save work. It can be recovered from the
+    /// object's next event or from the current state.
+    #[must_use]
+    pub fn encode_stored(&self) -> Vec<u8> {
+        let Encoded { old, new } = &self.encoded;
+        let head = StoredEvent { revision: self.revision, at_ms: self.at_ms, ..StoredEvent::default() };
+        if old.is_some() && new.is_some() {
+            return encode_event(&StoredEvent { new_follows: true, ..head }, &self.by, (old, &None));
+        }
+        encode_event(&head, &self.by, (old, new))
+    }
+}
+
+/// Encodes a [`StoredEvent`] from its scalar fields, its author and the already encoded old and new objects.
+pub(crate) fn encode_event(head: &StoredEvent, by: &str, (old, new): (&Option<Packed>, &Option<Packed>)) -> Vec<u8> {
+    let length = |packed: &Option<Packed>| packed.as_ref().map_or(0, |packed| packed.bytes().len());
+    let mut bytes = Vec::with_capacity(length(old) + length(new) + by.len() + 40);
+    // Encoding into a `Vec` cannot fail.
+    let _ = head.encode(&mut bytes);
+    for (tag, object) in [(OLD, old), (NEW, new)] {
+        if let Some(object) = object {
+            put_message(tag, object.bytes(), &mut bytes);
+        }
+    }
+    if !by.is_empty() {
+        put_message(BY, by.as_bytes(), &mut bytes);
+    }
+    bytes
+}
+
+fn put_message(tag: u32, message: &[u8], to: &mut Vec<u8>) {
+    begin_field(tag, message.len(), to);
+    to.extend_from_slice(message);
+}
+
+/// The encoded old and new object of a [`Change`].
+///
+/// Each is encoded once and shared by the digest, storage, the history and watchers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Encoded {
+    /// The object before the change, or `None` if it was created.
+    pub old: Option<Packed>,
+    /// The object after the change, or `None` if it was deleted.
+    pub new: Option<Packed>,
+}
+
+/// Keys of the non-object records that an entry wrote or removed.
+///
+/// Look each key up in the state; a missing record was removed. The meta record ([`Snapshot::meta`]) is not listed
+/// because every entry changes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TouchedRecords {
+    /// Nodes whose lease changed. See [`State::lease`].
+    pub leases: BTreeSet<String>,
+    /// Clients whose session header changed. See [`State::session`].
+    pub sessions: BTreeSet<String>,
+    /// Cached outcomes that changed, by client and sequence number. See [`State::session_write`].
+    pub session_writes: BTreeSet<(String, u64)>,
+    /// Keys of the access records that changed. See [`State::access`].
+    pub access: BTreeSet<String>,
+}
+
+/// The result of applying one log entry.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Applied {
+    /// The response for the proposer, without the object. See [`Self::full_outcome`].
+    pub outcome: Outcome,
+    /// The object that the command addressed. It is separate from `outcome` so that members that send no response do
+    /// not have to copy it.
+    pub object: Option<ObjectRef>,
+    /// The object changes, in revision order.
+    pub changes: Vec<Arc<Change>>,
+    /// The non-object records that changed.
+    pub touched: TouchedRecords,
+}
+
+impl Applied {
+    /// Returns the response for the proposer, including the encoded object.
+    #[must_use]
+    pub fn answer(&self) -> Outcome {
+        let Some(object) = &self.object else { return self.outcome.clone() };
+        let is_written = |change: &&Arc<Change>| change.new.as_ref().is_some_and(|new| Arc::ptr_eq(new, object));
+        let written = self.changes.iter().find(is_written).and_then(|change| change.encoded.new.as_ref());
+        let object = written.map_or_else(|| object.encode_to_vec().into(), Packed::shared);
+        Outcome { object, ..self.outcome.clone() }
+    }
+}
+
+/// A [`State`] together with its [`History`].
+///
+/// Published snapshots are immutable and shared as `Arc<Snapshot>`. Cloning is O(1).
+#[derive(Clone, Debug, Default)]
+pub struct Snapshot {
+    /// The cluster state.
+    pub state: State,
+    /// The recent changes, up to `state.revision()`.
+    pub history: History,
+}
+
+impl Snapshot {
+    /// Applies an entry to the state and appends its changes to the history.
+    pub fn apply(&mut self, entry: Entry) -> Applied {
+        let applied = apply(&mut self.state, entry);
+        for change in &applied.changes {
+            self.history.push(change);
+        }
+        applied
+    }
+
+    /// Returns the meta record, including the history's compaction revision.
+    #[must_use]
+    pub fn meta(&self) -> StateMeta {
+        StateMeta { compacted: self.history.compacted(), ..self.state.meta() }
+    }
+
+    /// Returns all records in the order of a Raft snapshot: the meta record, the rest of the state, then the events.
+    pub fn records(&self) -> impl Iterator<Item = StateRecord> + '_ {
+        let meta = StateRecord { kind: Some(state_record::Kind::Meta(self.meta())) };
+        let state = self.state.records().skip(1);
+        let events = self.history.records().map(|event| StateRecord { kind: Some(state_record::Kind::Event(event)) });
+        std::iter::once(meta).chain(state).chain(events)
+    }
+
+    /// Like [`Self::records`], but returns each record encoded. Objects that are stored encoded are not decoded.
+    pub fn encoded_records(&self) -> impl Iterator<Item = Vec<u8>> + '_ {
+        let record = |tag, message: &[u8]| {
+            let mut bytes = Vec::with_capacity(message.len() + 8);
+            put_message(tag, message, &mut bytes);
+            bytes
+        };
+        let meta = record(META_RECORD, &self.meta().encode_to_vec());
+        let objects = self.state.encoded_objects().map(move |object| record(OBJECT_RECORD, object.bytes()));
+        let others = self.state.other_records().map(|record| record.encode_to_vec());
+        let events = self.history.encoded().map(move |event| record(EVENT_RECORD, &event));
+        std::iter::once(meta).chain(objects).chain(others).chain(events)
+    }
+
+    /// Restores a snapshot from its records.
+    ///
+    /// Events must be in revision order; other records may be in any order. Memory use is lowest if the meta record
+    /// comes first and the events last.
+    ///
+    /// # Errors
+    /// Returns [`DecodeError`] if the records do not form a complete, consistent snapshot.
+    pub fn from_records(records: impl IntoIterator<Item = StateRecord>) -> Result<Self, DecodeError> {
+        let mut records = records.into_iter().map(|record| record.kind.ok_or(DecodeError::UnknownRecord));
+        let mut early = Vec::new();
+        let mut loading = loop {
+            match records.next().ok_or(DecodeError::NoMeta)?? {
+                state_record::Kind::Meta(meta) => break Loading::new(&meta)?,
+                other => early.push(other),
+            }
+        };
+        for record in early.into_iter().map(Ok).chain(records) {
+            loading.add(record?)?;
+        }
+        loading.finish()
+    }
+}
+
+/// Applies one log entry to `state`.
+///
+/// This never fails. A command that cannot be executed yields an outcome with a rejection, and changes only the entry
+/// count and the clock.
+pub fn apply(state: &mut State, entry: Entry) -> Applied {
+    let Entry { at_ms, request_id, by, command, .. } = entry;
+    state.count_entry(at_ms);
+    if let Some((outcome, object)) = dedupe::recall(state, request_id.as_ref()) {
+        return Applied { outcome, object, ..Applied::default() };
+    }
+    let command = command.and_then(|command| command.kind);
+    // Keep a copy for rollback. Cloning is cheap, but makes later writes copy the tree nodes that they change. A Put
+    // needs no copy because it is rejected before it writes anything.
+    let before = (!matches!(command, Some(command::Kind::Put(_)))).then(|| state.clone());
+    let used_host_ips = state.rules().host_ips;
+    let mut draft = Draft::new(state);
+    let mut applied = match execute(&mut draft, command) {
+        Ok(done) => {
+            if draft.state.rules().host_ips != used_host_ips {
+                draft.mark_pods_at_host_ips();
+            }
+            draft.settle();
+            let applied = draft.finish(&by.into());
+            Applied { outcome: done.outcome(state.revision()), object: done.object, ..applied }
+        }
+        Err(rejection) => {
+            debug_assert!(before.is_some() || draft.is_untouched(), "a put wrote before it was rejected");
+            if let Some(before) = before {
+                *state = before;
+            }
+            Applied { outcome: outcome::rejected(state.revision(), rejection), ..Applied::default() }
+        }
+    };
+    dedupe::remember(state, (request_id.as_ref(), &applied.outcome), &mut applied.touched);
+    applied
+}
+
+/// The result of a successful command, from which the [`Outcome`] is built.
+#[derive(Clone, Debug, Default)]
+struct Done {
+    effect: WriteEffect,
+    key: Option<Key>,
+    object: Option<ObjectRef>,
+}
+
+impl Done {
+    fn effect(effect: WriteEffect) -> Self {
+        Self { effect, ..Self::default() }
+    }
+
+    fn object(effect: WriteEffect, object: ObjectRef) -> Self {
+        Self { effect, key: Some(object.key()), object: Some(object) }
+    }
+
+    /// Returns the effect `Configured` if `changed` is true, and `Unchanged` otherwise.
+    fn configured(changed: bool) -> Self {
+        Self::effect(if changed { WriteEffect::Configured } else { WriteEffect::Unchanged })
+    }
+
+    fn outcome(&self, revision: u64) -> Outcome {
+        let key = self.key.as_ref().map(Key::to_wire);
+        Outcome { revision, effect: self.effect as i32, key, ..Outcome::default() }
+    }
+}
+
+fn execute(draft: &mut Draft<'_>, command: Option<command::Kind>) -> Result<Done, Rejection> {
+    let (in_force, needed) = (draft.state.machine_version(), command.as_ref().map_or(1, version::needed));
+    if needed > in_force {
+        let why = format!(
+            "this request requires machine version {needed}, but the cluster is at version {in_force}; \
+                 upgrade fairlead on every member, and the version is raised automatically"
+        );
+        return Err(outcome::unsupported(&why));
+    }
+    let Some(command) = command else {
+        return Err(outcome::unsupported("the command is empty or requires a newer version of fairlead"));
+    };
+    match command {
+        command::Kind::Put(put) => put::put(draft, put),
+        command::Kind::Delete(delete) => delete::delete(draft, &delete),
+        command::Kind::ReportPods(report) => nodes::report_pods(draft, &report),
+        command::Kind::ReportHost(report) => hosts::report_host(draft, &report),
+        command::Kind::NodeUp(up) => nodes::node_up(draft, &up),
+        command::Kind::ExpireNode(expire) => Ok(nodes::expire_node(draft, &expire)),
+        command::Kind::SetMember(set) => members::set(draft, &set),
+        command::Kind::RemoveMember(remove) => members::remove(draft, &remove),
+        command::Kind::SetDrained(set) => members::set_drained(draft, &set),
+        command::Kind::SetMemberOverlaps(set) => members::set_overlaps(draft, &set),
+        command::Kind::SetMachineVersion(set) => Ok(Done::configured(draft.state.raise_machine_version(set.version))),
+        command::Kind::InitCluster(init) => init_cluster(draft, &init),
+        command::Kind::PutAccess(put) => access::put(draft, &put),
+        command::Kind::DeleteAccess(delete) => access::delete(draft, &delete),
+        command::Kind::UseToken(using) => access::use_token(draft, &using),
+    }
+}
+
+/// Initializes the cluster. Only the first successful call has an effect: the cluster ID and ranges never change.
+fn init_cluster(draft: &mut Draft<'_>, init: &InitCluster) -> Result<Done, Rejection> {
+    if !draft.state.settings().cluster_id.is_empty() {
+        return Ok(Done::effect(WriteEffect::Unchanged));
+    }
+    draft.state.init(init).map_err(|causes| outcome::invalid_command(&causes))?;
+    for (index, name) in STANDING_NAMESPACES.iter().enumerate() {
+        if draft.state.has(&Key::new(Kind::Namespace, "", *name)) {
+            continue;
+        }
+        let metadata = ObjectMeta {
+            name: (*name).to_owned(),
+            uid: init.uids.get(index).cloned().unwrap_or_default(),
+            creation_timestamp: draft.now(),
+            ..ObjectMeta::default()
+        };
+        let status = NamespaceStatus { phase: "Active".to_owned() };
+        draft.write(Namespace { metadata: Some(metadata), status: Some(status), extra_json: String::new() }.into());
+    }
+    Ok(Done::effect(WriteEffect::Created))
+}

@@ -1,0 +1,197 @@
+//! Encoded objects and a cache for decoding them.
+//!
+//! The state stores most objects encoded, because few are read and a decoded object takes four times as much memory.
+
+use bytes::Bytes;
+use fairlead_proto::model::ObjectRef;
+use fairlead_proto::v1::{Kind, Object};
+use memchr::memmem;
+use prost::Message as _;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// Maximum number of objects in a [`DecodeCache`].
+const LATELY: usize = 512;
+/// Associativity of a [`DecodeCache`]: the number of entries in each set.
+const WAYS: usize = 4;
+
+/// Returns true for the kinds that the state stores decoded, because they are few and are read constantly.
+#[must_use]
+pub const fn is_kept_whole(kind: Kind) -> bool {
+    matches!(kind, Kind::Node | Kind::Namespace)
+}
+
+/// A protobuf-encoded [`Object`]. Cloning is cheap.
+#[derive(Clone, Debug, Eq)]
+pub struct Packed(Arc<[u8]>);
+
+impl PartialEq for Packed {
+    fn eq(&self, other: &Self) -> bool {
+        self.is(other) || self.0 == other.0
+    }
+}
+
+impl Packed {
+    /// Encodes an object.
+    #[must_use]
+    pub fn new(object: &Object) -> Self {
+        Self(object.encode_to_vec().into())
+    }
+
+    /// Returns the encoded bytes.
+    #[must_use]
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns the encoded bytes as [`Bytes`], without copying them.
+    #[must_use]
+    pub fn shared(&self) -> Bytes {
+        Bytes::from_owner(self.0.clone())
+    }
+
+    /// Decodes the object.
+    #[must_use]
+    pub fn object(&self) -> ObjectRef {
+        // Decoding cannot fail because the bytes come from `Self::new`.
+        let decoded = Object::decode(self.bytes());
+        debug_assert!(decoded.is_ok(), "{decoded:?}");
+        Arc::new(decoded.unwrap_or_default())
+    }
+
+    /// Returns true if the encoded bytes contain `text`. Protobuf stores strings verbatim, so this can rule out a match
+    /// without decoding.
+    #[must_use]
+    pub fn mentions(&self, text: &str) -> bool {
+        memmem::find(self.bytes(), text.as_bytes()).is_some()
+    }
+
+    /// Returns true if both values share the same allocation.
+    fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// A reference to an object in the form in which the state stores it.
+#[derive(Clone, Copy)]
+pub enum Held<'a> {
+    /// A decoded object. See [`is_stored_decoded`].
+    Whole(&'a ObjectRef),
+    /// An encoded object.
+    Packed(&'a Packed),
+}
+
+impl Held<'_> {
+    /// Returns the object, decoding it if necessary.
+    #[must_use]
+    pub fn object(&self) -> ObjectRef {
+        match self {
+            Self::Whole(object) => (*object).clone(),
+            Self::Packed(packed) => packed.object(),
+        }
+    }
+
+    /// Returns the encoded object, encoding it if necessary.
+    #[must_use]
+    pub fn packed(&self) -> Packed {
+        match self {
+            Self::Whole(object) => Packed::new(object),
+            Self::Packed(packed) => (*packed).clone(),
+        }
+    }
+
+    /// Returns false if the object certainly lacks one of `texts`. May return false positives.
+    #[must_use]
+    pub fn may_have(&self, texts: &[&str]) -> bool {
+        match self {
+            Self::Whole(_) => true,
+            Self::Packed(packed) => texts.iter().all(|text| packed.mentions(text)),
+        }
+    }
+}
+
+/// A set-associative cache of recently decoded or written objects. It affects only performance.
+///
+/// Entries are keyed by the address of the encoded bytes. Invariant: each entry holds a reference to those bytes, so
+/// their address cannot be reused while the entry exists.
+#[derive(Debug)]
+pub struct Decoded(Box<[Slot]>);
+
+/// One set of cache entries, newest first.
+type Slot = Mutex<[Option<(Packed, ObjectRef)>; WAYS]>;
+
+impl Default for Decoded {
+    fn default() -> Self {
+        Self((0..LATELY / WAYS).map(|_| Mutex::default()).collect())
+    }
+}
+
+impl Decoded {
+    /// Returns the cached object for `packed`, or decodes and caches it.
+    pub fn object(&self, packed: &Packed) -> ObjectRef {
+        let Some(slot) = self.slot(packed) else { return packed.object() };
+        if let Some((_, object)) =
+            slot.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().find(|(bytes, _)| bytes.is(packed))
+        {
+            return object.clone();
+        }
+        let object = packed.object();
+        self.keep(packed, &object);
+        object
+    }
+
+    /// Caches `object` as the decoded form of `packed`, evicting the oldest entry if the set is full.
+    pub fn keep(&self, packed: &Packed, object: &ObjectRef) {
+        if let Some(slot) = self.slot(packed) {
+            let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
+            let free = kept.iter().position(Option::is_none).unwrap_or(WAYS - 1);
+            kept[..=free].rotate_right(1);
+            let oldest = kept[0].replace((packed.clone(), object.clone()));
+            // Release the lock before freeing the evicted object.
+            drop((kept, oldest));
+        }
+    }
+
+    /// Removes the entry of an object that was replaced or deleted, because some objects are large.
+    pub fn forget(&self, packed: &Packed) {
+        let Some(slot) = self.slot(packed) else { return };
+        let mut kept = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        let gone = kept.each_mut().map(|one| one.take_if(|(bytes, _)| bytes.is(packed)));
+        drop(kept);
+        drop(gone);
+    }
+
+    fn slot(&self, packed: &Packed) -> Option<&Slot> {
+        // Fibonacci hashing (Knuth, The Art of Computer Programming, 6.4). Neighbouring allocations differ by multiples
+        // of their size; multiplying by 2^64 divided by the golden ratio spreads them over the upper bits.
+        let spread = (packed.0.as_ptr().addr() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+        self.0.get(usize::try_from(spread).unwrap_or_default() % (LATELY / WAYS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::service;
+
+    #[test]
+    fn cache_returns_correct_objects_despite_collisions() {
+        let decoded = Decoded::default();
+        let packed: Vec<Packed> =
+            (0..LATELY * 3).map(|index| Packed::new(&service(&format!("s{index}")).into())).collect();
+        for _ in 0..2 {
+            for (index, one) in packed.iter().enumerate() {
+                assert_eq!(decoded.object(one).metadata().name, format!("s{index}"));
+                assert!(
+                    Arc::ptr_eq(&decoded.object(one), &decoded.object(one)),
+                    "the second lookup must hit the cache"
+                );
+            }
+        }
+        let last = packed.last().unwrap();
+        let (equal, held) = (Packed::new(&last.object()), || Arc::strong_count(&last.0) > 1);
+        decoded.forget(&equal);
+        assert!(held(), "an equal copy must not remove the entry");
+        decoded.forget(last);
+        assert!(!held());
+    }
+}

@@ -1,0 +1,186 @@
+//! Converts the state to and from records, the form used in storage and in Raft snapshots.
+//!
+//! Invariant: `from_records(records(s))` equals `s` and has the same digest. Pools and indexes are rebuilt, not stored.
+
+use crate::access::access_key;
+use crate::history::{HistoryError, Restoring};
+use crate::state::{SessionHeader, cluster_addresses, node_ports};
+use crate::{Snapshot, State};
+use fairlead_proto::internal::v1::{Outcome, Session, SessionWrite, StateMeta, StateRecord, state_record};
+use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::mutant::{self, Mutant};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The version of the record format. Records in a newer format are rejected.
+pub const FORMAT_VERSION: u32 = 1;
+
+/// Why records do not form a valid state.
+///
+/// Each error means that the data is corrupt or was written by a newer binary. The server must then fail to start; it
+/// must never fall back to an empty state.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The meta record is missing.
+    #[error("the state has no meta record")]
+    NoMeta,
+    /// There is more than one meta record.
+    #[error("the state has more than one meta record")]
+    TwoMetas,
+    /// The records have a newer format than this binary supports.
+    #[error(
+        "the state has format version {0}, but this binary supports only up to {FORMAT_VERSION}; start the \
+         version that wrote it"
+    )]
+    Format(u32),
+    /// The cluster's settings are invalid.
+    #[error("the state has invalid cluster settings: {0}")]
+    Settings(String),
+    /// A record has an unknown kind.
+    #[error("a state record has an unknown kind")]
+    UnknownRecord,
+    /// An object occurs more than once.
+    #[error("the state contains {0} more than once")]
+    Twice(Key),
+    /// An object's revision is higher than the state's.
+    #[error("{0} has a higher revision than the state")]
+    Future(Key),
+    /// A Service holds a ClusterIP or NodePort that another Service holds or that is out of range.
+    #[error("{0} has a ClusterIP or NodePort that is already allocated or out of range")]
+    Taken(Key),
+    /// The stored history is invalid.
+    #[error(transparent)]
+    History(#[from] HistoryError),
+    /// The history does not end at the state's revision.
+    #[error("the history ends at revision {newest}, but the state is at revision {revision}")]
+    Window {
+        /// The revision of the newest event.
+        newest: u64,
+        /// The revision of the state.
+        revision: u64,
+    },
+}
+
+impl State {
+    /// Returns all records of the state, starting with the meta record. For the events, see `History::records`.
+    pub fn records(&self) -> impl Iterator<Item = StateRecord> + '_ {
+        let meta = std::iter::once(state_record::Kind::Meta(self.meta()));
+        let objects = self.objects().map(|object| state_record::Kind::Object(Arc::unwrap_or_clone(object)));
+        meta.chain(objects).map(|kind| StateRecord { kind: Some(kind) }).chain(self.other_records())
+    }
+
+    /// Returns the lease, session and access records.
+    pub(super) fn other_records(&self) -> impl Iterator<Item = StateRecord> + '_ {
+        let leases = self.leases().map(state_record::Kind::Lease);
+        let sessions =
+            self.sessions().map(|(client, header)| state_record::Kind::Session(self.whole_session(client, *header)));
+        let access = self.access("").map(|(_, record)| state_record::Kind::Access((**record).clone()));
+        leases.chain(sessions).chain(access).map(|kind| StateRecord { kind: Some(kind) })
+    }
+
+    fn load_object(&mut self, object: ObjectRef) -> Result<(), DecodeError> {
+        let key = object.key();
+        if object.kind.is_none() {
+            return Err(DecodeError::UnknownRecord);
+        }
+        if self.has(&key) {
+            return Err(DecodeError::Twice(key));
+        }
+        if object.metadata().revision > self.revision() {
+            return Err(DecodeError::Future(key));
+        }
+        if let Some(service) = object.as_service() {
+            let addresses_free =
+                cluster_addresses(service).into_iter().all(|address| self.addresses().check(address).is_ok());
+            let ports_free = node_ports(service).into_iter().all(|port| self.node_ports().is_free(port.into()));
+            if !addresses_free || !ports_free {
+                return Err(DecodeError::Taken(key));
+            }
+        }
+        let ports = object.as_service().map(node_ports).unwrap_or_default();
+        self.replace(&key, (None, Some(object)));
+        if mutant::is_on(Mutant::PortsNotLoaded) {
+            self.forget_ports(ports);
+        }
+        Ok(())
+    }
+
+    fn whole_session(&self, client: &str, header: SessionHeader) -> Session {
+        let write =
+            |(sequence, outcome): (u64, &Arc<Outcome>)| SessionWrite { sequence, outcome: Some((**outcome).clone()) };
+        let writes = self.writes_of(client).map(write).collect();
+        Session { client: client.to_owned(), last_used: header.last_used, writes, forgotten: header.forgotten }
+    }
+}
+
+/// Builds a [`Snapshot`] from one record at a time. Collecting all records first would take several times as much
+/// memory.
+pub(super) struct Loading {
+    state: State,
+    history: Restoring,
+    sessions: Sessions,
+}
+
+impl Loading {
+    /// Creates a loader from the meta record.
+    pub(super) fn new(meta: &StateMeta) -> Result<Self, DecodeError> {
+        if meta.format_version > FORMAT_VERSION {
+            return Err(DecodeError::Format(meta.format_version));
+        }
+        let mut state = State::default();
+        state.load_meta(meta).map_err(|problems| {
+            DecodeError::Settings(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
+        })?;
+        Ok(Self { state, history: Restoring::new(meta.compacted), sessions: Sessions::default() })
+    }
+
+    /// Adds a record. Session records of the same client are merged, because storage holds a session's header and each
+    /// of its writes separately.
+    pub(super) fn add(&mut self, record: state_record::Kind) -> Result<(), DecodeError> {
+        match record {
+            state_record::Kind::Meta(_) => return Err(DecodeError::TwoMetas),
+            state_record::Kind::Object(object) => self.state.load_object(object.into())?,
+            state_record::Kind::Lease(lease) => self.state.put_lease(lease),
+            state_record::Kind::Session(session) => self.sessions.join(session),
+            state_record::Kind::Access(record) => {
+                let key = access_key(&record).ok_or(DecodeError::UnknownRecord)?;
+                self.state.put_access(&key, Some(record));
+            }
+            state_record::Kind::Event(event) => self.history.add(event, |key| self.state.packed(key).cloned())?,
+        }
+        Ok(())
+    }
+
+    /// Checks that the history matches the state, and returns the snapshot.
+    pub(super) fn finish(mut self) -> Result<Snapshot, DecodeError> {
+        self.sessions.load(&mut self.state);
+        let (newest, revision) = (self.history.newest(), self.state.revision());
+        if newest != revision {
+            return Err(DecodeError::Window { newest, revision });
+        }
+        let now = |key: &Key| self.state.held(key).map(|held| held.packed());
+        Ok(Snapshot { history: self.history.finish(now)?, state: self.state })
+    }
+}
+
+/// Partial session records, merged by client.
+#[derive(Default)]
+struct Sessions(BTreeMap<String, Session>);
+
+impl Sessions {
+    fn join(&mut self, session: Session) {
+        let joined = self.0.entry(session.client.clone()).or_default();
+        joined.last_used = joined.last_used.max(session.last_used);
+        joined.forgotten = joined.forgotten.max(session.forgotten);
+        joined.writes.extend(session.writes);
+    }
+
+    fn load(self, state: &mut State) {
+        for (client, session) in self.0 {
+            state.put_session(&client, SessionHeader { last_used: session.last_used, forgotten: session.forgotten });
+            for write in session.writes {
+                state.put_session_write((client.clone(), write.sequence), Arc::new(write.outcome.unwrap_or_default()));
+            }
+        }
+    }
+}

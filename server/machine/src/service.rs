@@ -1,0 +1,314 @@
+//! Completes a Service on write: carries over the values that an update omits, fills in the address families, and
+//! allocates ClusterIPs and NodePorts.
+//!
+//! Kubernetes needs several writes and a repair loop for this. Here it happens in one entry, so an address can neither
+//! leak nor be allocated twice.
+//!
+//! This module only reads the pools. `State::replace` allocates what the completed Service holds and releases what the
+//! old one held.
+
+use crate::allocate::{Addresses, Pool, seed};
+use crate::ranges::{Stack, family_of};
+use crate::reservations::Reservation;
+use crate::state::{cluster_addresses, node_ports};
+use crate::{State, families, outcome};
+use fairlead_proto::convert::needs::{drop_unneeded, needs_address, needs_health_port, needs_node_ports};
+use fairlead_proto::internal::v1::Rejection;
+use fairlead_proto::model::{Invalid, Key, Shown};
+use fairlead_proto::v1::{FieldProblem, Service, ServiceSpec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+const PORT_TAKEN: &str = "provided port is already allocated";
+
+/// Why a Service cannot be completed.
+#[derive(Debug, PartialEq)]
+pub(super) enum Refused {
+    Invalid(Vec<Invalid>),
+    /// A pool is full. Holds the error message, and the affected field with a suggested remedy.
+    Exhausted(String, FieldProblem),
+}
+
+impl Refused {
+    /// Converts the error to the rejection of a write to the Service `key`.
+    pub(super) fn about(self, key: &Key) -> Rejection {
+        match self {
+            Self::Invalid(problems) => outcome::invalid(key, &problems),
+            Self::Exhausted(message, hint) => outcome::exhausted(key, &message, hint),
+        }
+    }
+}
+
+/// Copies allocated values that an update omits and that the Service's type still needs. Drops those that the type no
+/// longer needs, unless the update also changes them. Corresponds to Kubernetes' `patchAllocatedValues` and
+/// `dropTypeDependentFields`.
+pub(super) fn carry_over(new: &mut Service, old: &Service, stack: Stack) {
+    let (Some(old), Some(spec)) = (&old.spec, &mut new.spec) else {
+        return;
+    };
+    if needs_address(old) && needs_address(spec) {
+        carry_addresses(spec, old);
+        if stack == Stack::Dual {
+            families::downgrade(spec, old);
+        }
+    }
+    if needs_node_ports(old) && needs_node_ports(spec) {
+        carry_node_ports(spec, old);
+    }
+    if needs_health_port(old) && needs_health_port(spec) && spec.health_check_node_port == 0 {
+        spec.health_check_node_port = old.health_check_node_port;
+    }
+    drop_unneeded(spec, old);
+    if spec.r#type != "LoadBalancer"
+        && let Some(status) = &mut new.status
+    {
+        status.load_balancer = None;
+    }
+}
+
+/// Fills in the address families and allocates missing ClusterIPs and NodePorts. `old` is the stored Service, whose
+/// addresses and ports may be reused.
+pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), Refused> {
+    let metadata = service.metadata.as_ref();
+    let uid = metadata.map(|metadata| metadata.uid.as_str()).unwrap_or_default();
+    let name = metadata.map(|metadata| [&metadata.namespace, "/", &metadata.name].concat()).unwrap_or_default();
+    let spec = service.spec.get_or_insert_default();
+    if spec.r#type.is_empty() {
+        spec.r#type = "ClusterIP".to_owned();
+    }
+    if needs_address(spec) {
+        if spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty() {
+            spec.cluster_ips = vec![spec.cluster_ip.clone()];
+        }
+        families::fill(state, spec, old.and_then(|old| old.spec.as_ref())).map_err(Refused::Invalid)?;
+    }
+    let identity = [uid, name.as_str()];
+    let mut problems = Vec::new();
+    let mut exhausted = None;
+    let own = old.map(cluster_addresses).unwrap_or_default();
+    match allocate_addresses(state, (spec, &own), identity) {
+        Err(Refused::Invalid(found)) => problems.extend(found),
+        Err(full) => exhausted = Some(full),
+        Ok(()) => {}
+    }
+    match allocate_ports(state, (spec, old.map(node_ports).unwrap_or_default()), identity) {
+        Err(Refused::Invalid(found)) => problems.extend(found),
+        Err(full) => exhausted = exhausted.or(Some(full)),
+        Ok(()) => {}
+    }
+    if !problems.is_empty() {
+        return Err(Refused::Invalid(problems));
+    }
+    exhausted.map_or(Ok(()), Err)
+}
+
+/// Returns true if missing NodePorts are allocated automatically. A LoadBalancer Service can opt out, but still gets
+/// the NodePorts that it requests explicitly.
+fn allocates_node_ports(spec: &ServiceSpec) -> bool {
+    needs_node_ports(spec) && (spec.r#type == "NodePort" || spec.allocate_load_balancer_node_ports != Some(false))
+}
+
+/// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
+pub(crate) fn is_headless(spec: &ServiceSpec) -> bool {
+    spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
+}
+
+fn carry_addresses(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    // An update to only one of `clusterIP` and `clusterIPs` applies to the other too.
+    if spec.cluster_ip != old.cluster_ip && spec.cluster_ips == old.cluster_ips && !spec.cluster_ip.is_empty() {
+        spec.cluster_ips = vec![spec.cluster_ip.clone()];
+    }
+    if spec.cluster_ip.is_empty() {
+        spec.cluster_ip = spec.cluster_ips.first().unwrap_or(&old.cluster_ip).clone();
+    }
+    if spec.cluster_ips.is_empty() && spec.cluster_ip == old.cluster_ip {
+        spec.cluster_ips.clone_from(&old.cluster_ips);
+    }
+    if spec.ip_family_policy.is_none() {
+        spec.ip_family_policy.clone_from(&old.ip_family_policy);
+    }
+    if spec.ip_families.is_empty() {
+        spec.ip_families.clone_from(&old.ip_families);
+    }
+}
+
+/// Carries over omitted NodePorts. Ports are matched by name because all their other fields may have changed.
+fn carry_node_ports(spec: &mut ServiceSpec, old: &ServiceSpec) {
+    let used = |spec: &ServiceSpec| {
+        spec.ports.iter().map(|port| port.node_port).filter(|port| *port != 0).collect::<BTreeSet<_>>()
+    };
+    let mut taken = used(spec);
+    taken.retain(|port| used(old).contains(port));
+    let by_name: BTreeMap<&str, i32> = old.ports.iter().map(|port| (port.name.as_str(), port.node_port)).collect();
+    for port in spec.ports.iter_mut().filter(|port| port.node_port == 0) {
+        if let Some(had) = by_name.get(port.name.as_str()).filter(|had| !taken.contains(had)) {
+            port.node_port = *had;
+        }
+    }
+}
+
+fn allocate_addresses(
+    state: &State,
+    (spec, own): (&mut ServiceSpec, &[IpAddr]),
+    identity: [&str; 2],
+) -> Result<(), Refused> {
+    if !needs_address(spec) {
+        return Ok(());
+    }
+    if is_headless(spec) {
+        spec.cluster_ip = "None".to_owned();
+        spec.cluster_ips = vec!["None".to_owned()];
+        return Ok(());
+    }
+    let mut problems = Vec::new();
+    for address in spec.cluster_ips.iter().filter(|address| !address.is_empty()) {
+        let refused = match address.parse::<IpAddr>() {
+            Ok(parsed) if own.contains(&parsed) => continue,
+            Ok(parsed) => why_unavailable(state, parsed),
+            Err(_) => Some("must be a valid IP address".to_owned()),
+        };
+        problems.extend(refused.map(|why| {
+            Invalid::invalid(
+                "spec.clusterIPs",
+                shown(&spec.cluster_ips),
+                &format!("failed to allocate IP {address}: {why}"),
+            )
+        }));
+    }
+    if !problems.is_empty() {
+        return Err(Refused::Invalid(problems));
+    }
+    if spec.cluster_ips.first().is_none_or(String::is_empty) {
+        spec.cluster_ips.retain(|address| state.stack() == Stack::Dual && !address.is_empty());
+    }
+    for range in spec.ip_families.iter().filter_map(|family| state.addresses().of(family)) {
+        let is_of = |address: &String| address.parse().is_ok_and(|address| family_of(address) == range.family());
+        if !spec.cluster_ips.iter().any(is_of) {
+            spec.cluster_ips.push(next_address(state, range, identity)?.to_string());
+        }
+    }
+    spec.cluster_ip = spec.cluster_ips.first().cloned().unwrap_or_default();
+    Ok(())
+}
+
+/// Returns why a Service cannot have an address that it requests.
+fn why_unavailable(state: &State, address: IpAddr) -> Option<String> {
+    if let Err(refused) = state.addresses().check(address) {
+        return Some(refused.to_string());
+    }
+    let reserved = state.reservations(address).find(|reserved| !reserved.resolver)?;
+    Some(format!("it is in {reserved}; choose another address, or omit clusterIP to have one allocated"))
+}
+
+fn next_address(state: &State, range: &Addresses, identity: [&str; 2]) -> Result<IpAddr, Refused> {
+    let mut widest: Option<Reservation<'_>> = None;
+    let next = range.next_except(seed(&identity), |address| {
+        let reserved = state.reservations(address).next()?;
+        if widest.is_none_or(|widest| reserved.network.prefix_len() < widest.network.prefix_len()) {
+            widest = Some(reserved);
+        }
+        Some(reserved.network)
+    });
+    next.ok_or_else(|| {
+        if let Some(widest) = widest {
+            let message = format!(
+                "failed to allocate a serviceIP: range is full: every free address of {} is in a network that a host uses, such as {widest}",
+                range.range()
+            );
+            let hint = "remove that network from the host, remove the host from the cluster, or delete a service";
+            return full(&message, ("spec.clusterIPs", "ServiceCIDRFull", hint.to_owned()));
+        }
+        let hint = format!(
+            "every address of {} is in use; delete a Service, or make this one headless (clusterIP: None)",
+            range.range()
+        );
+        full("failed to allocate a serviceIP: range is full", ("spec.clusterIPs", "ServiceCIDRFull", hint))
+    })
+}
+
+fn allocate_ports(
+    state: &State,
+    (spec, own): (&mut ServiceSpec, BTreeSet<u16>),
+    identity: [&str; 2],
+) -> Result<(), Refused> {
+    // Work on a copy of the pool in which this Service's NodePorts are free, so that it can swap them among its ports.
+    let mut pool = state.node_ports().clone();
+    for port in &own {
+        pool.release((*port).into());
+    }
+    let mut problems = Vec::new();
+    let mut taken = BTreeSet::new();
+    let named = spec.ports.iter().enumerate().map(|(index, port)| (Some(index), port.node_port));
+    for (index, port) in named.chain([(None, spec.health_check_node_port)]).filter(|(_, port)| *port != 0) {
+        let field =
+            index.map_or("spec.healthCheckNodePort".to_owned(), |index| format!("spec.ports[{index}].nodePort"));
+        // Ports of one Service may share a NodePort. Validation has ensured that their protocols differ.
+        if taken.contains(&port) {
+            continue;
+        }
+        match u16::try_from(port).ok().filter(|number| pool.contains((*number).into())) {
+            Some(number) if pool.take(number.into()) => {
+                taken.insert(port);
+            }
+            Some(_) => problems.push(Invalid::invalid(field, port, PORT_TAKEN)),
+            None => {
+                let (first, last) = state.settings().node_ports;
+                let detail =
+                    format!("provided port is not in the valid range. The range of valid ports is {first}-{last}");
+                problems.push(Invalid::invalid(field, port, &detail));
+            }
+        }
+    }
+    if !problems.is_empty() {
+        return Err(Refused::Invalid(problems));
+    }
+    fill_ports(spec, &mut pool, identity)
+}
+
+fn fill_ports(spec: &mut ServiceSpec, pool: &mut Pool, identity: [&str; 2]) -> Result<(), Refused> {
+    let no_port = || {
+        let hint = "every NodePort is in use; delete a Service of type NodePort or LoadBalancer, or set \
+             allocateLoadBalancerNodePorts: false";
+        full("failed to allocate a nodePort: range is full", ("spec.ports", "NodePortRangeFull", hint.to_owned()))
+    };
+    if allocates_node_ports(spec) {
+        // Ports with the same number share a NodePort if their protocols differ. This maps port to NodePort to
+        // protocols.
+        let mut given: BTreeMap<i32, BTreeMap<i32, BTreeSet<String>>> = BTreeMap::new();
+        for port in spec.ports.iter().filter(|port| port.node_port != 0) {
+            given.entry(port.port).or_default().entry(port.node_port).or_default().insert(port.protocol.clone());
+        }
+        for (index, port) in spec.ports.iter_mut().enumerate().filter(|(_, port)| port.node_port == 0) {
+            let same = given.entry(port.port).or_default();
+            let shared =
+                same.iter().find(|(_, protocols)| !protocols.contains(&port.protocol)).map(|(node_port, _)| *node_port);
+            port.node_port = match shared {
+                Some(node_port) => node_port,
+                None => next_port(pool, (identity, &index.to_string())).ok_or_else(no_port)?,
+            };
+            same.entry(port.node_port).or_default().insert(port.protocol.clone());
+        }
+    }
+    if needs_health_port(spec) && spec.health_check_node_port == 0 {
+        spec.health_check_node_port = next_port(pool, (identity, "health")).ok_or_else(no_port)?;
+    }
+    Ok(())
+}
+
+fn next_port(pool: &mut Pool, (identity, salt): ([&str; 2], &str)) -> Option<i32> {
+    let port = pool.next(seed(&[identity[0], identity[1], salt]))?;
+    pool.take(port);
+    i32::try_from(port).ok()
+}
+
+fn full(message: &str, (field, reason, hint): (&str, &str, String)) -> Refused {
+    Refused::Exhausted(
+        message.to_owned(),
+        FieldProblem { field: field.to_owned(), reason: reason.to_owned(), message: hint },
+    )
+}
+
+/// Formats a list as JSON, as Kubernetes does in error messages.
+pub(super) fn shown(list: &[String]) -> Shown {
+    Shown(format!("[{}]", list.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")))
+}

@@ -1,0 +1,369 @@
+//! Mutations of [`State`]. Each updates the records together with the digest, indexes and pools.
+//!
+//! Invariant: removing a record takes out of the digest, indexes and pools exactly what adding it put in, because both
+//! directions use the same functions on the same record.
+
+use super::{SelectorPair, SessionHeader, Settings, SlicePlace, State};
+use crate::Encoded;
+use crate::allocate::Pool;
+use crate::derive;
+use crate::packed::{Packed, is_kept_whole};
+use crate::ranges::{Cidrs, Ranges, Stack};
+use crate::reservations::{self, Host, Networks};
+use crate::slices;
+use fairlead_proto::internal::v1::{
+    AccessRecord, InitCluster, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta,
+};
+use fairlead_proto::model::{Invalid, Key, ObjectRef};
+use fairlead_proto::mutant::{self, Mutant};
+use fairlead_proto::v1::{Object, Service};
+use prost::Message as _;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+const DIGEST_OBJECT: u8 = 1;
+const DIGEST_LEASE: u8 = 2;
+const DIGEST_SESSION: u8 = 3;
+const DIGEST_SESSION_WRITE: u8 = 4;
+const DIGEST_ACCESS: u8 = 6;
+
+/// Mutations. Each keeps the digest and the indexes up to date.
+impl State {
+    /// Counts an applied entry and advances the clock to its timestamp. The clock never goes backwards.
+    pub(crate) fn count_entry(&mut self, at_ms: u64) {
+        self.applied_entries = self.applied_entries.saturating_add(1);
+        self.at_ms = self.at_ms.max(if mutant::is_on(Mutant::ClockInApply) { mutant::clock_ms() } else { at_ms });
+    }
+
+    /// Increments the revision and returns it.
+    pub(crate) fn next_revision(&mut self) -> u64 {
+        self.revision = self.revision.saturating_add(1);
+        self.revision
+    }
+
+    /// Creates, replaces or (if `new` is `None`) removes an object, and returns the encodings of both versions. `old`
+    /// must be the currently stored object.
+    pub(crate) fn replace(&mut self, key: &Key, (old, new): (Option<&ObjectRef>, Option<ObjectRef>)) -> Encoded {
+        if !is_indexed_alike(old, new.as_ref()) {
+            let stack = self.stack();
+            let entries =
+                |object: Option<&ObjectRef>| object.map(|object| Entries::of(key, object, stack)).unwrap_or_default();
+            let (before, after) = (entries(old), entries(new.as_ref()));
+            // Most changes do not affect the index entries.
+            if before != after {
+                self.unindex(key, before);
+                self.index(key, after);
+            }
+        }
+        let encoded =
+            Encoded { old: old.map(|old| self.count_out(key, old)), new: new.as_ref().map(|new| self.count_in(new)) };
+        encoded.old.iter().for_each(|old| self.decoded.forget(old));
+        match (new, &encoded.new) {
+            (Some(new), _) if is_kept_whole(key.kind) => self.whole.insert_mut(key.clone(), new),
+            (Some(new), Some(packed)) => {
+                self.decoded.keep(packed, &new);
+                self.packed.insert_mut(key.clone(), packed.clone());
+            }
+            _ => {
+                self.whole.remove_mut(key);
+                self.packed.remove_mut(key);
+            }
+        }
+        encoded
+    }
+
+    pub(crate) fn put_lease(&mut self, lease: LeaseEpoch) {
+        self.remove_lease(&lease.node.clone());
+        self.digest.add(DIGEST_LEASE, &lease.encode_to_vec());
+        self.leases.insert_mut(lease.node.clone(), lease);
+    }
+
+    pub(crate) fn remove_lease(&mut self, node: &str) -> bool {
+        let Some(old) = self.leases.get(node) else {
+            return false;
+        };
+        self.digest.remove(DIGEST_LEASE, &old.encode_to_vec());
+        self.leases.remove_mut(node)
+    }
+
+    /// Writes an access record, or removes it if `record` is `None`.
+    pub(crate) fn put_access(&mut self, key: &str, record: Option<AccessRecord>) {
+        if let Some(old) = self.access.get(key) {
+            self.digest.remove(DIGEST_ACCESS, &old.encode_to_vec());
+            self.access.remove_mut(key);
+        }
+        if let Some(record) = record {
+            self.digest.add(DIGEST_ACCESS, &record.encode_to_vec());
+            self.access.insert_mut(key.to_owned(), Arc::new(record));
+        }
+    }
+
+    /// Adds or replaces a member. Returns true if its record changed.
+    pub(crate) fn set_member(&mut self, member: Member) -> bool {
+        let changed = self.members.get(&member.id) != Some(&member);
+        self.unindex_member(member.id);
+        self.reservations.insert(&server(&member), reservations::of_overlaps(&member.overlaps));
+        self.members.insert_mut(member.id, member);
+        changed
+    }
+
+    fn unindex_member(&mut self, id: u64) {
+        if let Some(member) = self.members.get(&id) {
+            self.reservations.remove(&server(member), reservations::of_overlaps(&member.overlaps));
+        }
+    }
+
+    /// Removes a member and retires its ID. Returns true if the member existed.
+    pub(crate) fn remove_member(&mut self, id: u64) -> bool {
+        self.retired_members.insert_mut(id, ());
+        self.unindex_member(id);
+        self.members.remove_mut(&id)
+    }
+
+    /// Raises the machine version to at least `version`. Returns true if it changed.
+    pub(crate) fn raise_machine_version(&mut self, version: u32) -> bool {
+        let rises = version > self.machine_version;
+        self.machine_version = self.machine_version.max(version);
+        rises
+    }
+
+    /// Sets the cluster's ID and ranges.
+    ///
+    /// # Errors
+    /// Returns a problem for every invalid field of `init`.
+    pub(crate) fn init(&mut self, init: &InitCluster) -> Result<(), Vec<Invalid>> {
+        let mut problems = Vec::new();
+        if init.cluster_id.is_empty() {
+            problems.push(Invalid::required("cluster_id", ""));
+        }
+        let cidrs = init.service_cidr.parse::<Cidrs>();
+        if let Err(bad) = cidrs {
+            problems.push(Invalid::invalid("service_cidr", &init.service_cidr, &bad.to_string()));
+        }
+        let port = |number: u32| u16::try_from(number).ok().filter(|port| *port > 0);
+        let ports = port(init.node_port_first).zip(port(init.node_port_last)).filter(|(first, last)| first <= last);
+        if ports.is_none() {
+            let shown = format!("{}-{}", init.node_port_first, init.node_port_last);
+            problems.push(Invalid::invalid("node_ports", &shown, "must be a range within 1-65535, like 30000-32767"));
+        }
+        let (Ok(cidrs), Some(node_ports), true) = (cidrs, ports, problems.is_empty()) else {
+            return Err(problems);
+        };
+        self.raise_machine_version(init.machine_version);
+        self.addresses = Ranges::new(cidrs);
+        self.node_ports = Pool::of_ports(node_ports.0, node_ports.1);
+        let service_cidr = self.addresses.text();
+        self.settings = Arc::new(Settings { cluster_id: init.cluster_id.clone(), service_cidr, node_ports });
+        Ok(())
+    }
+
+    /// Loads a meta record. Must only be called on an empty state.
+    pub(crate) fn load_meta(&mut self, meta: &StateMeta) -> Result<(), Vec<Invalid>> {
+        self.revision = meta.revision;
+        self.at_ms = meta.at_ms;
+        self.applied_entries = meta.applied_entries;
+        self.machine_version = meta.machine_version.max(1);
+        self.dedupe_floor = meta.dedupe_floor;
+        for member in &meta.members {
+            self.set_member(member.clone());
+        }
+        self.retired_members = meta.retired_members.iter().map(|id| (*id, ())).collect();
+        if meta.cluster_id.is_empty() {
+            return Ok(());
+        }
+        self.init(&InitCluster {
+            cluster_id: meta.cluster_id.clone(),
+            service_cidr: meta.service_cidr.clone(),
+            node_port_first: meta.node_port_first,
+            node_port_last: meta.node_port_last,
+            uids: Vec::new(),
+            machine_version: 0,
+        })
+    }
+
+    pub(crate) fn put_session(&mut self, client: &str, header: SessionHeader) {
+        self.remove_session(client);
+        self.digest.add(DIGEST_SESSION, &session_record(client, header).encode_to_vec());
+        self.session_order.insert_mut((header.last_used, client.to_owned()), ());
+        self.sessions.insert_mut(client.to_owned(), header);
+    }
+
+    /// Removes a session's header, but not its cached outcomes.
+    pub(crate) fn remove_session(&mut self, client: &str) {
+        if let Some(old) = self.session_header(client) {
+            self.digest.remove(DIGEST_SESSION, &session_record(client, old).encode_to_vec());
+            self.session_order.remove_mut(&(old.last_used, client.to_owned()));
+            self.sessions.remove_mut(client);
+        }
+    }
+
+    pub(crate) fn put_session_write(&mut self, id: (String, u64), outcome: Arc<Outcome>) {
+        self.remove_session_write(&id);
+        self.digest.add(DIGEST_SESSION_WRITE, &write_digest(&id, &outcome));
+        self.session_writes.insert_mut(id, outcome);
+    }
+
+    pub(crate) fn remove_session_write(&mut self, id: &(String, u64)) {
+        if let Some(old) = self.session_writes.get(id) {
+            self.digest.remove(DIGEST_SESSION_WRITE, &write_digest(id, old));
+            self.session_writes.remove_mut(id);
+        }
+    }
+
+    /// Releases NodePorts that are still in use. Only for injecting the bug [`Mutant::PortsNotLoaded`].
+    pub(crate) fn forget_ports(&mut self, ports: BTreeSet<u16>) {
+        for port in ports {
+            self.node_ports.release(port.into());
+        }
+    }
+
+    /// Encodes an object and adds it to the digest and the total size.
+    fn count_in(&mut self, object: &Object) -> Packed {
+        let encoded = Packed::new(object);
+        self.bytes += encoded.bytes().len() as u64;
+        self.digest.add(DIGEST_OBJECT, encoded.bytes());
+        encoded
+    }
+
+    /// Subtracts a stored object from the digest and the total size, and returns its encoding.
+    fn count_out(&mut self, key: &Key, object: &Object) -> Packed {
+        let encoded = self.packed(key).cloned().unwrap_or_else(|| Packed::new(object));
+        self.bytes -= encoded.bytes().len() as u64;
+        self.digest.remove(DIGEST_OBJECT, encoded.bytes());
+        encoded
+    }
+
+    fn index(&mut self, key: &Key, entries: Entries) {
+        if let Some(node) = entries.node {
+            self.pods_by_node.insert_mut((node, key.clone()), ());
+        }
+        for address in entries.addresses {
+            self.pods_by_address.insert_mut((address, key.clone()), ());
+        }
+        if let Some(pair) = entries.selector {
+            self.services_by_selector.insert_mut(pair, ());
+        }
+        if let Some(place) = entries.slice {
+            self.slices_by_service.insert_mut(place, ());
+        }
+        for address in entries.cluster_addresses {
+            self.services_by_address.insert_mut((address, key.clone()), ());
+            if !mutant::is_on(Mutant::AddressTwice) {
+                self.addresses.take(address);
+            }
+        }
+        for port in entries.node_ports {
+            self.node_ports.take(port.into());
+        }
+        if !entries.networks.is_empty() {
+            self.reservations.insert(&Host::Node(key.name.clone()), entries.networks);
+        }
+    }
+
+    fn unindex(&mut self, key: &Key, entries: Entries) {
+        if let Some(node) = entries.node {
+            self.pods_by_node.remove_mut(&(node, key.clone()));
+        }
+        for address in entries.addresses {
+            self.pods_by_address.remove_mut(&(address, key.clone()));
+        }
+        if let Some(pair) = entries.selector {
+            self.services_by_selector.remove_mut(&pair);
+        }
+        if let Some(place) = entries.slice {
+            self.slices_by_service.remove_mut(&place);
+        }
+        for address in entries.cluster_addresses {
+            self.services_by_address.remove_mut(&(address, key.clone()));
+            self.addresses.release(address);
+        }
+        for port in entries.node_ports {
+            self.node_ports.release(port.into());
+        }
+        if !entries.networks.is_empty() {
+            self.reservations.remove(&Host::Node(key.name.clone()), entries.networks);
+        }
+    }
+}
+
+/// The index entries and pool allocations of one object.
+#[derive(Default, PartialEq, Eq)]
+struct Entries {
+    node: Option<String>,
+    addresses: Vec<IpAddr>,
+    selector: Option<SelectorPair>,
+    slice: Option<SlicePlace>,
+    cluster_addresses: Vec<IpAddr>,
+    node_ports: BTreeSet<u16>,
+    networks: Networks,
+}
+
+impl Entries {
+    fn of(key: &Key, object: &Object, stack: Stack) -> Self {
+        let mut entries = Self::default();
+        if let Some(pod) = object.as_pod() {
+            entries.node = derive::node_of(pod).map(str::to_owned);
+            entries.addresses = derive::claimed_addresses(pod, stack);
+        }
+        if let Some(service) = object.as_service() {
+            entries.selector = selector_pair(key, service);
+            entries.cluster_addresses = cluster_addresses(service);
+            entries.node_ports = node_ports(service);
+        }
+        if let Some(node) = object.as_node() {
+            entries.networks = reservations::of_node(node);
+        }
+        if let Some(slice) = object.as_slice() {
+            let service = slices::service_of(slice).unwrap_or_default().to_owned();
+            entries.slice = Some((key.namespace.clone(), service, key.name.clone()));
+        }
+        entries
+    }
+}
+
+fn server(member: &Member) -> Host {
+    Host::Server(member.name.clone(), member.id)
+}
+
+/// Returns true if both objects are Services with equal specs, and so have the same index entries. Comparing the specs
+/// is cheaper than building the entries.
+fn is_indexed_alike(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bool {
+    let [old, new] = [old, new].map(|object| object.and_then(|object| object.as_service()));
+    old.zip(new).is_some_and(|(old, new)| old.spec == new.spec)
+}
+
+/// Returns the ClusterIPs that a Service holds. Headless and ExternalName Services hold none.
+pub(crate) fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
+    let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type != "ExternalName") else {
+        return Vec::new();
+    };
+    let listed = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));
+    listed.filter_map(|text| text.parse().ok()).collect()
+}
+
+/// Returns the NodePorts that a Service holds. This is a set because two of its ports may share a NodePort.
+pub(crate) fn node_ports(service: &Service) -> BTreeSet<u16> {
+    let Some(spec) = &service.spec else {
+        return BTreeSet::new();
+    };
+    let ports = spec.ports.iter().map(|port| port.node_port).chain([spec.health_check_node_port]);
+    ports.filter_map(|port| u16::try_from(port).ok()).filter(|port| *port > 0).collect()
+}
+
+/// Returns the index key for a Service's selector. Indexing the first label is enough, because every matching pod has
+/// that label.
+fn selector_pair(key: &Key, service: &Service) -> Option<SelectorPair> {
+    let spec = service.spec.as_ref().filter(|_| derive::is_derived(service))?;
+    let (label, value) = spec.selector.first_key_value()?;
+    Some((key.namespace.clone(), label.clone(), value.clone(), key.name.clone()))
+}
+
+pub(super) fn session_record(client: &str, header: SessionHeader) -> Session {
+    Session { client: client.to_owned(), last_used: header.last_used, writes: Vec::new(), forgotten: header.forgotten }
+}
+
+fn write_digest(id: &(String, u64), outcome: &Outcome) -> Vec<u8> {
+    let write = SessionWrite { sequence: id.1, outcome: Some(outcome.clone()) };
+    Session { client: id.0.clone(), last_used: 0, writes: vec![write], forgotten: 0 }.encode_to_vec()
+}

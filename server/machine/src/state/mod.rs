@@ -1,0 +1,518 @@
+//! The cluster [`State`]: objects, leases, members, access records, dedupe sessions and their indexes. It consists of
+//! persistent maps, so cloning is O(1) and a change is O(log n).
+//!
+//! Invariant: the pools, indexes and digest are functions of the records. This file contains only queries. All
+//! mutations are in `state/change.rs`, which maintains the invariant. Neither contains command logic.
+
+mod change;
+mod hosts;
+
+use crate::packed::{Decoded, Held, Packed, is_kept_whole};
+use bytes::Bytes;
+use change::session_record;
+pub(super) use change::{cluster_addresses, node_ports};
+
+use crate::allocate::Pool;
+use crate::derive;
+use crate::ranges::{Ranges, Stack};
+use crate::records::FORMAT_VERSION;
+use crate::reservations::Reservations;
+use fairlead_proto::digest::SetDigest;
+use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta};
+use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::v1::{Kind, Node, Object, ObjectKey, Pod, Service};
+use prost::Message as _;
+use rpds::RedBlackTreeMapSync as Map;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The tag of the meta record in the digest.
+const DIGEST_META: u8 = 5;
+
+/// The ID and ranges of a cluster, fixed when it is initialized.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Settings {
+    /// The randomly generated cluster ID. Empty until the cluster is initialized.
+    pub cluster_id: String,
+    /// The ClusterIP ranges, in the format of [`super::ranges::Cidrs`].
+    pub service_cidr: String,
+    /// The first and last NodePort, inclusive.
+    pub node_ports: (u16, u16),
+}
+
+/// A dedupe session without its cached outcomes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct SessionHeader {
+    /// The value of [`State::applied_entries`] at the session's last write.
+    pub last_used: u64,
+    /// The highest sequence number whose outcome was evicted.
+    pub forgotten: u64,
+}
+
+/// The replicated state of a cluster.
+#[derive(Clone, Debug)]
+pub struct State {
+    revision: u64,
+    at_ms: u64,
+    applied_entries: u64,
+    machine_version: u32,
+    /// The highest revision among the outcomes of evicted sessions.
+    pub(super) dedupe_floor: u64,
+    settings: Arc<Settings>,
+    members: Map<u64, Member>,
+    retired_members: Map<u64, ()>,
+    leases: Map<String, LeaseEpoch>,
+    /// Objects of the kinds that are stored decoded. See [`is_stored_decoded`].
+    whole: Map<Key, ObjectRef>,
+    /// All other objects.
+    packed: Map<Key, Packed>,
+    decoded: Arc<Decoded>,
+    /// The total encoded size of all objects, in bytes.
+    bytes: u64,
+    access: Map<String, Arc<AccessRecord>>,
+    sessions: Map<String, SessionHeader>,
+    session_writes: Map<(String, u64), Arc<Outcome>>,
+    digest: SetDigest,
+    // Indexes.
+    session_order: Map<(u64, String), ()>,
+    pods_by_node: Map<(String, Key), ()>,
+    pods_by_address: Map<(IpAddr, Key), ()>,
+    services_by_selector: Map<SelectorPair, ()>,
+    services_by_address: Map<(IpAddr, Key), ()>,
+    /// All client-written EndpointSlices. The Service name is empty for a slice that belongs to no Service.
+    slices_by_service: Map<SlicePlace, ()>,
+    reservations: Reservations,
+    addresses: Ranges,
+    node_ports: Pool,
+}
+
+/// An index key: namespace, first selector label, its value, and Service name.
+type SelectorPair = (String, String, String, String);
+
+/// An index key: namespace, Service name and EndpointSlice name.
+type SlicePlace = (String, String, String);
+
+impl Default for State {
+    fn default() -> Self {
+        Self {
+            revision: 0,
+            at_ms: 0,
+            applied_entries: 0,
+            machine_version: 1,
+            dedupe_floor: 0,
+            settings: Arc::default(),
+            members: Map::new_sync(),
+            retired_members: Map::new_sync(),
+            leases: Map::new_sync(),
+            whole: Map::new_sync(),
+            packed: Map::new_sync(),
+            decoded: Arc::default(),
+            bytes: 0,
+            access: Map::new_sync(),
+            sessions: Map::new_sync(),
+            session_writes: Map::new_sync(),
+            digest: SetDigest::default(),
+            session_order: Map::new_sync(),
+            pods_by_node: Map::new_sync(),
+            pods_by_address: Map::new_sync(),
+            services_by_selector: Map::new_sync(),
+            services_by_address: Map::new_sync(),
+            slices_by_service: Map::new_sync(),
+            reservations: Reservations::new(),
+            addresses: Ranges::empty(),
+            node_ports: Pool::empty(),
+        }
+    }
+}
+
+/// Public queries.
+impl State {
+    /// Returns the revision of the latest change, or 0 if there is none.
+    #[must_use]
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the latest entry timestamp, in milliseconds since the Unix epoch. It never decreases.
+    #[must_use]
+    pub fn at_ms(&self) -> u64 {
+        self.at_ms
+    }
+
+    /// Returns the number of applied entries, which serves as the logical clock for session eviction and lease epochs.
+    #[must_use]
+    pub fn applied_entries(&self) -> u64 {
+        self.applied_entries
+    }
+
+    /// Returns the active machine version. A server must stop if this exceeds [`super::MACHINE_VERSION`].
+    #[must_use]
+    pub fn machine_version(&self) -> u32 {
+        self.machine_version
+    }
+
+    /// Returns the cluster's ID and ranges.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
+    }
+
+    /// Returns the number of objects.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.whole.size() + self.packed.size()
+    }
+
+    /// Returns the total encoded size of all objects, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns an object, decoding it if it is stored encoded and not cached.
+    #[must_use]
+    pub fn get(&self, key: &Key) -> Option<ObjectRef> {
+        match is_kept_whole(key.kind) {
+            true => self.whole.get(key).cloned(),
+            false => self.packed(key).map(|packed| self.decoded.object(packed)),
+        }
+    }
+
+    /// Returns a reference to a Node or Namespace. Must not be called for other kinds, which are stored encoded.
+    #[must_use]
+    pub fn peek(&self, key: &Key) -> Option<&ObjectRef> {
+        debug_assert!(is_kept_whole(key.kind), "{key} is not kept decoded");
+        self.whole.get(key)
+    }
+
+    /// Returns an encoded object, or `None` if it does not exist or is stored decoded.
+    #[must_use]
+    pub fn packed(&self, key: &Key) -> Option<&Packed> {
+        self.packed.get(key)
+    }
+
+    /// Returns an object in its stored form.
+    pub(super) fn held(&self, key: &Key) -> Option<Held<'_>> {
+        self.whole.get(key).map(Held::Whole).or_else(|| self.packed(key).map(Held::Packed))
+    }
+
+    /// Decodes `encoded`. Uses the decode cache if it is the current version of the object `key`, as it usually is.
+    #[must_use]
+    pub fn decoded(&self, key: Option<&ObjectKey>, encoded: &Bytes) -> ObjectRef {
+        let newest = key.map(Key::from_wire).and_then(|key| self.packed(&key));
+        match newest.filter(|newest| newest.bytes() == encoded) {
+            Some(newest) => self.decoded.object(newest),
+            None => Arc::new(Object::decode(encoded.clone()).unwrap_or_default()),
+        }
+    }
+
+    /// Returns true if the object exists.
+    #[must_use]
+    pub fn has(&self, key: &Key) -> bool {
+        self.whole.contains_key(key) || self.packed.contains_key(key)
+    }
+
+    /// Returns the objects of a kind, ordered by namespace and name. An empty `namespace` selects all namespaces.
+    pub fn list<'a>(&'a self, kind: Kind, namespace: &str) -> impl Iterator<Item = ObjectRef> + 'a {
+        self.held_after(kind, namespace, None).map(|(_, held)| held.object())
+    }
+
+    /// Like [`Self::list`], but starts after the key `after` and returns the objects in their stored form.
+    pub fn held_after<'a>(
+        &'a self,
+        kind: Kind,
+        namespace: &str,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = (&'a Key, Held<'a>)> + use<'a> {
+        let place = (kind, namespace, after);
+        let packed = range(&self.packed, place).map(|(key, packed)| (key, Held::Packed(packed)));
+        range(&self.whole, place).map(|(key, object)| (key, Held::Whole(object))).chain(packed)
+    }
+
+    /// Returns all nodes, ordered by name.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> + '_ {
+        range(&self.whole, (Kind::Node, "", None)).filter_map(|(_, object)| object.as_node())
+    }
+
+    /// Returns the number of objects of a kind.
+    #[must_use]
+    pub fn count_of(&self, kind: Kind) -> usize {
+        let place = (kind, "", None);
+        range(&self.whole, place).count() + range(&self.packed, place).count()
+    }
+
+    /// Returns a superset of the pods that match a Service's selector. Pods that cannot match are skipped without being
+    /// decoded.
+    pub(super) fn pods_for(&self, service: &Service) -> Vec<ObjectRef> {
+        let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
+        let selector = service.spec.iter().flat_map(|spec| &spec.selector);
+        let texts: Vec<&str> = selector.flat_map(|(label, value)| [label.as_str(), value]).collect();
+        let pods = self.held_after(Kind::Pod, namespace, None).map(|(_, pod)| pod);
+        pods.filter(|pod| pod.may_have(&texts)).map(|pod| pod.object()).collect()
+    }
+
+    /// Returns the pods that are bound to a node, whether or not that node exists.
+    pub fn pods_on_node<'a>(&'a self, node: &str) -> impl Iterator<Item = ObjectRef> + 'a {
+        let node = node.to_owned();
+        let start = (node.clone(), Key::new(Kind::Unspecified, "", ""));
+        self.pods_by_node
+            .range(start..)
+            .take_while(move |((on, _), ())| *on == node)
+            .filter_map(|((_, key), ())| self.get(key))
+    }
+
+    /// Returns the key of the Service that holds a ClusterIP.
+    #[must_use]
+    pub fn service_at(&self, address: IpAddr) -> Option<&Key> {
+        let first = (address, Key::new(Kind::Unspecified, "", ""));
+        let ((at, service), ()) = self.services_by_address.range(first..).next()?;
+        (*at == address).then_some(service)
+    }
+
+    /// Returns all members, ordered by ID.
+    pub fn members(&self) -> impl Iterator<Item = &Member> + '_ {
+        self.members.values()
+    }
+
+    /// Returns the member with this ID.
+    #[must_use]
+    pub fn member(&self, id: u64) -> Option<&Member> {
+        self.members.get(&id)
+    }
+
+    /// Returns true if the member with this ID was removed. Retired IDs are never reused.
+    #[must_use]
+    pub fn is_retired(&self, member: u64) -> bool {
+        self.retired_members.contains_key(&member)
+    }
+
+    /// Returns all node leases, ordered by node name.
+    pub fn leases(&self) -> impl Iterator<Item = LeaseEpoch> + '_ {
+        self.leases.values().cloned()
+    }
+
+    /// Returns a node's lease, or `None` if its agent has not connected since the Node was created.
+    #[must_use]
+    pub fn lease(&self, node: &str) -> Option<&LeaseEpoch> {
+        self.leases.get(node)
+    }
+
+    /// Returns true if no lease was written between `other` and this state. O(1).
+    #[must_use]
+    pub fn has_leases_of(&self, other: &Self) -> bool {
+        self.leases.ptr_eq(&other.leases)
+    }
+
+    /// Returns true if the node has an unexpired lease.
+    #[must_use]
+    pub fn is_live(&self, node: &str) -> bool {
+        self.lease(node).is_some_and(|lease| !lease.expired)
+    }
+
+    /// Returns the access records whose keys start with `prefix`.
+    pub fn access<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a String, &'a Arc<AccessRecord>)> + 'a {
+        let prefix = prefix.to_owned();
+        self.access.range(prefix.clone()..).take_while(move |(key, _)| key.starts_with(&prefix))
+    }
+
+    /// Returns the access record with this key.
+    #[must_use]
+    pub fn access_record(&self, key: &str) -> Option<&Arc<AccessRecord>> {
+        self.access.get(key)
+    }
+
+    /// Returns the storage record of a client's dedupe session, without its writes.
+    #[must_use]
+    pub fn session(&self, client: &str) -> Option<Session> {
+        self.sessions.get(client).map(|header| session_record(client, *header))
+    }
+
+    /// Returns the storage record of one cached outcome.
+    #[must_use]
+    pub fn session_write(&self, client: &str, sequence: u64) -> Option<SessionWrite> {
+        let outcome = self.remembered(client, sequence)?;
+        Some(SessionWrite { sequence, outcome: Some((**outcome).clone()) })
+    }
+
+    /// Returns the meta record: everything except objects, leases, sessions and access records. Its `compacted` field
+    /// is 0; `Snapshot::meta` sets it from the history.
+    #[must_use]
+    pub fn meta(&self) -> StateMeta {
+        StateMeta {
+            format_version: FORMAT_VERSION,
+            machine_version: self.machine_version,
+            revision: self.revision,
+            at_ms: self.at_ms,
+            cluster_id: self.settings.cluster_id.clone(),
+            service_cidr: self.settings.service_cidr.clone(),
+            node_port_first: self.settings.node_ports.0.into(),
+            node_port_last: self.settings.node_ports.1.into(),
+            compacted: 0,
+            members: self.members.values().cloned().collect(),
+            applied_entries: self.applied_entries,
+            dedupe_floor: self.dedupe_floor,
+            retired_members: self.retired_members.keys().copied().collect(),
+        }
+    }
+
+    /// Returns the digest of all records as 64 hex digits. It is equal on servers that applied the same entries.
+    /// O(members).
+    #[must_use]
+    pub fn digest_hex(&self) -> String {
+        let mut digest = self.digest;
+        digest.add(DIGEST_META, &self.meta().encode_to_vec());
+        digest.to_hex()
+    }
+
+    /// Returns the ClusterIP pools.
+    #[must_use]
+    pub fn addresses(&self) -> &Ranges {
+        &self.addresses
+    }
+
+    /// Returns whether the cluster is single-stack or dual-stack.
+    #[must_use]
+    pub fn stack(&self) -> Stack {
+        self.addresses.stack()
+    }
+
+    /// Returns the NodePort pool.
+    #[must_use]
+    pub fn node_ports(&self) -> &Pool {
+        &self.node_ports
+    }
+}
+
+/// Queries for use within the state machine.
+impl State {
+    /// Returns the names of the Services that select `pod`.
+    pub(super) fn services_selecting(&self, pod: &Pod) -> BTreeSet<String> {
+        let Some(metadata) = &pod.metadata else {
+            return BTreeSet::new();
+        };
+        let mut found = BTreeSet::new();
+        for (label, value) in &metadata.labels {
+            let start: SelectorPair = (metadata.namespace.clone(), label.clone(), value.clone(), String::new());
+            let same = |pair: &SelectorPair| pair.0 == start.0 && pair.1 == start.1 && pair.2 == start.2;
+            for (pair, ()) in self.services_by_selector.range(start.clone()..).take_while(|(pair, ())| same(pair)) {
+                let key = Key::new(Kind::Service, &pair.0, &pair.3);
+                let service = self.get(&key);
+                let service = service.as_ref().and_then(|object| object.as_service());
+                if service.is_some_and(|service| derive::selects(service, pod)) {
+                    found.insert(pair.3.clone());
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the pods that claim `address`. See [`derive::claimed_addresses`].
+    pub(super) fn pods_with_address(&self, address: IpAddr) -> impl Iterator<Item = ObjectRef> + '_ {
+        let start = (address, Key::new(Kind::Unspecified, "", ""));
+        self.pods_by_address
+            .range(start..)
+            .take_while(move |((at, _), ())| *at == address)
+            .filter_map(|((_, key), ())| self.get(key))
+    }
+
+    /// Returns the client-written EndpointSlices of a Service, ordered by name.
+    pub(super) fn slices_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = ObjectRef> + use<'_> {
+        self.slice_keys_of(namespace, service).filter_map(|key| self.get(&key))
+    }
+
+    /// Returns the keys of a Service's client-written EndpointSlices, ordered by name.
+    pub(super) fn slice_keys_of(&self, namespace: &str, service: &str) -> impl Iterator<Item = Key> + use<'_> {
+        let first: SlicePlace = (namespace.to_owned(), service.to_owned(), String::new());
+        let found = self.slices_by_service.range(first.clone()..);
+        let found = found.take_while(move |(place, ())| place.0 == first.0 && place.1 == first.1);
+        found.map(|((namespace, _, name), ())| Key::new(Kind::EndpointSlice, namespace, name))
+    }
+
+    /// Returns the number of client-written EndpointSlices.
+    pub(super) fn slice_count(&self) -> usize {
+        self.slices_by_service.size()
+    }
+
+    /// Returns true if the namespace contains no objects.
+    pub(super) fn is_empty_namespace(&self, namespace: &str) -> bool {
+        let namespaced = Kind::ALL.into_iter().filter(|kind| kind.is_namespaced());
+        namespaced.into_iter().all(|kind| {
+            let place = (kind, namespace, None);
+            range(&self.whole, place).next().is_none() && range(&self.packed, place).next().is_none()
+        })
+    }
+
+    pub(super) fn session_header(&self, client: &str) -> Option<SessionHeader> {
+        self.sessions.get(client).copied()
+    }
+
+    pub(super) fn remembered(&self, client: &str, sequence: u64) -> Option<&Arc<Outcome>> {
+        self.session_writes.get(&(client.to_owned(), sequence))
+    }
+
+    pub(super) fn session_count(&self) -> usize {
+        self.sessions.size()
+    }
+
+    /// Returns the client with the least recently used session.
+    pub(super) fn oldest_session(&self) -> Option<String> {
+        self.session_order.first().map(|((_, client), ())| client.clone())
+    }
+
+    /// Returns a client's cached outcomes, ordered by sequence number.
+    pub(super) fn writes_of<'a>(&'a self, client: &str) -> impl Iterator<Item = (u64, &'a Arc<Outcome>)> + 'a {
+        let client = client.to_owned();
+        self.session_writes
+            .range((client.clone(), 0)..)
+            .take_while(move |((of, _), _)| *of == client)
+            .map(|((_, sequence), outcome)| (*sequence, outcome))
+    }
+
+    pub(super) fn sessions(&self) -> impl Iterator<Item = (&String, &SessionHeader)> + '_ {
+        self.sessions.iter()
+    }
+
+    pub(super) fn objects(&self) -> impl Iterator<Item = ObjectRef> + '_ {
+        self.whole.values().cloned().chain(self.packed.values().map(Packed::object))
+    }
+
+    /// Returns all objects in encoded form.
+    pub(super) fn encoded_objects(&self) -> impl Iterator<Item = Packed> + '_ {
+        self.whole.values().map(|object| Packed::new(object)).chain(self.packed.values().cloned())
+    }
+}
+
+/// Returns the entries of `map` that have a given kind and namespace and come after a key. An empty namespace selects
+/// all namespaces.
+fn range<'a, T>(
+    map: &'a Map<Key, T>,
+    (kind, namespace, after): (Kind, &str, Option<&Key>),
+) -> impl Iterator<Item = (&'a Key, &'a T)> + use<'a, T> {
+    let first = Key { kind, namespace: namespace.to_owned(), name: String::new() };
+    let start = match after {
+        Some(after) if *after >= first => Bound::Excluded(after.clone()),
+        _ => Bound::Included(first),
+    };
+    let namespace = namespace.to_owned();
+    let is_there = move |key: &Key| key.kind == kind && (namespace.is_empty() || key.namespace == namespace);
+    map.range((start, Bound::Unbounded)).take_while(move |(key, _)| is_there(key))
+}
+
+#[cfg(test)]
+mod tests {
+    impl super::State {
+        /// Lists all index entries, for comparison with a rebuilt state.
+        pub(crate) fn indexes(&self) -> Vec<String> {
+            let pods = self.pods_by_node.keys().map(|at| format!("{at:?}"));
+            let addresses = self.pods_by_address.keys().map(|at| format!("{at:?}"));
+            let selectors = self.services_by_selector.keys().map(|at| format!("{at:?}"));
+            let services = self.services_by_address.keys().map(|at| format!("{at:?}"));
+            let sessions = self.session_order.keys().map(|at| format!("{at:?}"));
+            let slices = self.slices_by_service.keys().map(|at| format!("{at:?}"));
+            let others = sessions.chain(slices).chain([self.reservations.listed()]);
+            pods.chain(addresses).chain(selectors).chain(services).chain(others).collect()
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! A [`Transaction`] collects the changes of one log entry.
+//!
+//! Every write gets its revision here. Before the entry ends, the transaction reconciles the state that depends on the
+//! writes: network conflicts, endpoints and terminating namespaces that became empty.
+//!
+//! Invariant: a write and its effects belong to the same entry. Effects follow their causes, Endpoints are written in
+//! key order, and an unchanged object is not written.
+
+use crate::{Applied, Change, State, TouchedRecords};
+use crate::{access, conflicts};
+use crate::{derive, slices};
+use fairlead_proto::internal::v1::{AccessRecord, LeaseEpoch};
+use fairlead_proto::model::{Key, ObjectRef};
+use fairlead_proto::v1::{Endpoint, EndpointSlice, Endpoints, Kind, Node, Object, ObjectMeta, Pod, Service, object};
+use sha2::{Digest as _, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// The latest timestamp that jiff supports, 9999-12-30T22:00:00Z, in seconds since the Unix epoch.
+const LAST_SECOND: i64 = 253_402_207_200;
+
+/// The changes that one log entry is making to a [`State`].
+pub(super) struct Draft<'a> {
+    pub state: &'a mut State,
+    changes: Vec<Change>,
+    leases: BTreeSet<String>,
+    access: BTreeSet<String>,
+    stale: Stale,
+}
+
+/// What must be reconciled before the entry ends.
+#[derive(Default)]
+struct Stale {
+    /// Services whose endpoints may have changed, by namespace and name.
+    services: BTreeMap<(String, String), Scope>,
+    /// Pod addresses whose conflict conditions may have changed.
+    addresses: BTreeSet<IpAddr>,
+    /// Whether the pod CIDRs of any node changed.
+    networks: bool,
+    /// Namespaces from which an object was removed.
+    namespaces: BTreeSet<String>,
+}
+
+/// Which of a Service's endpoints must be recomputed.
+enum Scope {
+    Whole,
+    /// Only the endpoints of these pods, and those from EndpointSlices.
+    Pods(BTreeSet<String>),
+}
+
+impl<'a> Draft<'a> {
+    /// Starts a transaction for one entry.
+    pub(super) fn new(state: &'a mut State) -> Self {
+        Self { state, changes: Vec::new(), leases: BTreeSet::new(), access: BTreeSet::new(), stale: Stale::default() }
+    }
+
+    /// Returns true if nothing has been written yet.
+    pub(super) fn is_untouched(&self) -> bool {
+        self.changes.is_empty() && self.leases.is_empty() && self.access.is_empty()
+    }
+
+    /// Returns the changes, attributed to `by`, and the touched non-object records. The caller sets the outcome.
+    pub(super) fn finish(self, by: &Arc<str>) -> Applied {
+        let touched = TouchedRecords { leases: self.leases, access: self.access, ..TouchedRecords::default() };
+        let changes = self.changes.into_iter().map(|change| Arc::new(Change { by: by.clone(), ..change })).collect();
+        Applied { changes, touched, ..Applied::default() }
+    }
+
+    /// Returns the entry's timestamp in RFC 3339 format.
+    pub(super) fn now(&self) -> String {
+        self.after_seconds(0)
+    }
+
+    /// Returns the entry's timestamp plus `seconds`, in RFC 3339 format.
+    pub(super) fn after_seconds(&self, seconds: i64) -> String {
+        let now = i64::try_from(self.state.at_ms() / 1000).unwrap_or(LAST_SECOND);
+        let second = now.saturating_add(seconds.max(0)).min(LAST_SECOND);
+        jiff::Timestamp::from_second(second).unwrap_or_default().to_string()
+    }
+
+    /// Creates or replaces an object, updating its conflict conditions and assigning its revision. Returns `None` if it
+    /// equals the stored object.
+    pub(super) fn write(&mut self, mut object: Object) -> Option<ObjectRef> {
+        match &mut object.kind {
+            Some(object::Kind::Pod(pod)) => conflicts::mark_pod(self.state, pod, &self.now()),
+            Some(object::Kind::Node(node)) => conflicts::mark_node(self.state, node, &self.now()),
+            Some(
+                object::Kind::Namespace(_)
+                | object::Kind::Service(_)
+                | object::Kind::Endpoints(_)
+                | object::Kind::Event(_)
+                | object::Kind::EndpointSlice(_),
+            ) => {}
+            None => return None,
+        }
+        self.store(object)
+    }
+
+    /// Like [`Self::write`], but does not update the object's conflict conditions.
+    fn store(&mut self, mut object: Object) -> Option<ObjectRef> {
+        let key = object.key();
+        let old = self.state.get(&key);
+        object.metadata_mut()?.revision = old.as_ref().map_or(0, |old| old.metadata().revision);
+        if old.as_deref() == Some(&object) {
+            return None;
+        }
+        let revision = self.state.next_revision();
+        object.metadata_mut()?.revision = revision;
+        let new = Arc::new(object);
+        let encoded = self.state.replace(&key, (old.as_ref(), Some(new.clone())));
+        let (at_ms, by) = (self.state.at_ms(), Arc::default());
+        self.record(Change { revision, at_ms, key, old, new: Some(new.clone()), by, encoded });
+        Some(new)
+    }
+
+    /// Removes an object and returns its last state, with the revision of the removal.
+    pub(super) fn remove(&mut self, key: &Key) -> Option<ObjectRef> {
+        let old = self.state.get(key)?;
+        let revision = self.state.next_revision();
+        let encoded = self.state.replace(key, (Some(&old), None));
+        if key.kind == Kind::Node && self.state.remove_lease(&key.name) {
+            self.leases.insert(key.name.clone());
+        }
+        if key.kind == Kind::Namespace {
+            access::end_roles(self, &key.name);
+        }
+        self.record(Change {
+            revision,
+            at_ms: self.state.at_ms(),
+            key: key.clone(),
+            old: Some(old.clone()),
+            new: None,
+            by: Arc::default(),
+            encoded,
+        });
+        let mut last = (*old).clone();
+        last.metadata_mut()?.revision = revision;
+        Some(Arc::new(last))
+    }
+
+    /// Writes a lease.
+    pub(super) fn put_lease(&mut self, lease: LeaseEpoch) {
+        self.leases.insert(lease.node.clone());
+        self.state.put_lease(lease);
+    }
+
+    /// Writes an access record, or removes it if `record` is `None`.
+    pub(super) fn put_access(&mut self, key: &str, record: Option<AccessRecord>) {
+        self.access.insert(key.to_owned());
+        self.state.put_access(key, record);
+    }
+
+    /// Updates all state that depends on the writes so far. May be called more than once.
+    pub(super) fn settle(&mut self) {
+        if std::mem::take(&mut self.stale.networks) {
+            while let Some(node) = conflicts::solved_node(self.state, &self.now()) {
+                self.store(node.into());
+            }
+        }
+        for address in std::mem::take(&mut self.stale.addresses) {
+            for pod in conflicts::solved_pods(self.state, address, &self.now()) {
+                self.store(pod.into());
+            }
+        }
+        for ((namespace, name), scope) in std::mem::take(&mut self.stale.services) {
+            self.settle_service(&namespace, &name, &scope);
+        }
+        for namespace in std::mem::take(&mut self.stale.namespaces) {
+            let key = Key::new(Kind::Namespace, "", &namespace);
+            let ending = self.state.peek(&key).is_some_and(|object| {
+                !object.metadata().deletion_timestamp.is_empty() && object.metadata().finalizers.is_empty()
+            });
+            if ending && self.state.is_empty_namespace(&namespace) {
+                self.remove(&key);
+            }
+        }
+    }
+
+    /// Appends a change and marks the state that depends on it as dirty.
+    fn record(&mut self, change: Change) {
+        let old = change.old.as_deref();
+        let new = change.new.as_deref();
+        match change.key.kind {
+            Kind::Pod => self.mark_pod(old.and_then(Object::as_pod), new.and_then(Object::as_pod)),
+            Kind::Service => self.mark_service(&change.key, [old, new].map(|it| it.and_then(Object::as_service))),
+            Kind::Node => {
+                self.mark_node(&change.key.name, (old.and_then(Object::as_node), new.and_then(Object::as_node)))
+            }
+            Kind::EndpointSlice => self.mark_slice(&change.key, [old, new].map(|it| it.and_then(Object::as_slice))),
+            // Endpoints from EndpointSlices must survive the deletion of a manually written Endpoints object.
+            Kind::Endpoints if new.is_none() && self.has_slices(&change.key) => {
+                self.mark_endpoints(&change.key.namespace, &change.key.name);
+            }
+            Kind::Namespace | Kind::Endpoints | Kind::Event | Kind::Unspecified => {}
+        }
+        if new.is_none() && change.key.kind.is_namespaced() {
+            self.stale.namespaces.insert(change.key.namespace.clone());
+        }
+        self.changes.push(change);
+    }
+
+    fn mark_pod(&mut self, old: Option<&Pod>, new: Option<&Pod>) {
+        for pod in [old, new].into_iter().flatten() {
+            self.mark_services_of(pod);
+        }
+        let stack = self.state.stack();
+        let claims = |pod: &Pod| -> Vec<(IpAddr, String)> {
+            let node = derive::node_of(pod).unwrap_or_default();
+            derive::claimed_addresses(pod, stack).into_iter().map(|address| (address, node.to_owned())).collect()
+        };
+        let [old, new] = [old, new].map(|pod| pod.map(claims).unwrap_or_default());
+        if old != new {
+            self.stale.addresses.extend(old.into_iter().map(|(address, _)| address));
+        }
+    }
+
+    /// Marks the endpoints that change when [`derive::Rules::host_ips`] takes effect. This scans all pods, but only
+    /// once in a cluster's lifetime.
+    pub(super) fn mark_pods_at_host_ips(&mut self) {
+        let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
+        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
+        let pods: Vec<ObjectRef> = pods.collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+        }
+    }
+
+    fn mark_services_of(&mut self, pod: &Pod) {
+        let Some(metadata) = &pod.metadata else {
+            return;
+        };
+        for service in self.state.services_selecting(pod) {
+            if let Scope::Pods(pods) = self.mark_endpoints(&metadata.namespace, &service) {
+                pods.insert(metadata.name.clone());
+            }
+        }
+    }
+
+    /// Marks a Service's Endpoints as dirty and returns the scope, which the caller may widen. The initial scope covers
+    /// only the endpoints from EndpointSlices.
+    fn mark_endpoints(&mut self, namespace: &str, service: &str) -> &mut Scope {
+        let scope = self.stale.services.entry((namespace.to_owned(), service.to_owned()));
+        scope.or_insert_with(|| Scope::Pods(BTreeSet::new()))
+    }
+
+    /// Marks a changed Service as dirty. All its pods are rescanned unless its spec is unchanged.
+    fn mark_service(&mut self, key: &Key, [old, new]: [Option<&Service>; 2]) {
+        if let (Some(old), Some(new)) = (old, new)
+            && old.spec == new.spec
+        {
+            self.mark_endpoints(&key.namespace, &key.name);
+        } else {
+            self.stale.services.insert((key.namespace.clone(), key.name.clone()), Scope::Whole);
+        }
+    }
+
+    fn mark_slice(&mut self, key: &Key, states: [Option<&EndpointSlice>; 2]) {
+        for service in states.into_iter().flatten().filter_map(slices::service_of) {
+            // EndpointSlices do not contribute to an Endpoints object that has no Service.
+            if self.state.has(&Key::new(Kind::Service, &key.namespace, service)) {
+                self.mark_endpoints(&key.namespace, service);
+            }
+        }
+    }
+
+    /// Returns true if the Service with the namespace and name of `key` exists and has EndpointSlices.
+    fn has_slices(&self, key: &Key) -> bool {
+        self.state.slice_count() > 0
+            && self.state.has(&Key::new(Kind::Service, &key.namespace, &key.name))
+            && self.state.slice_keys_of(&key.namespace, &key.name).next().is_some()
+    }
+
+    /// Returns the endpoints that EndpointSlices contribute to the Endpoints object `key`. Empty if its Service does
+    /// not exist.
+    fn given(&self, key: &Key) -> Vec<Endpoint> {
+        if !self.has_slices(key) {
+            return Vec::new();
+        }
+        let slices = self.state.slices_of(&key.namespace, &key.name);
+        slices.filter_map(|object| object.as_slice().map(slices::endpoints)).flatten().collect()
+    }
+
+    /// Merges an Endpoints object that a client wrote with the endpoints from EndpointSlices. See
+    /// [`slices::merge_manual_write`].
+    pub(super) fn written_by_hand(&self, record: Endpoints, (key, old): (&Key, Option<&Endpoints>)) -> Endpoints {
+        slices::written(record, old, self.given(key))
+    }
+
+    /// Marks what depends on a changed node as dirty: pod CIDR conflicts and, if the change affects endpoints, the
+    /// Services of its pods.
+    fn mark_node(&mut self, name: &str, (old, new): (Option<&Node>, Option<&Node>)) {
+        self.stale.networks |= conflicts::networks_differ(old, new);
+        if derive::same_for_endpoints(old, new) {
+            return;
+        }
+        let pods: Vec<ObjectRef> = self.state.pods_on_node(name).collect();
+        for pod in pods.iter().filter_map(|object| object.as_pod()) {
+            self.mark_services_of(pod);
+            if old.is_some() != new.is_some() {
+                self.stale.addresses.extend(derive::claimed_addresses(pod, self.state.stack()));
+            }
+        }
+    }
+
+    fn settle_service(&mut self, namespace: &str, name: &str, scope: &Scope) {
+        let key = Key::new(Kind::Endpoints, namespace, name);
+        let service = self.state.get(&Key::new(Kind::Service, namespace, name));
+        let Some(service) = service.as_ref().and_then(|object| object.as_service()) else {
+            self.remove(&key);
+            return;
+        };
+        let old = self.state.get(&key);
+        let old = old.as_ref().and_then(|object| object.as_endpoints());
+        let record = match (derive::is_derived(service), scope, old) {
+            (true, Scope::Pods(pods), Some(old)) if old.derived => Some(self.derive_pods(service, old, pods)),
+            (true, ..) => Some(self.derive_whole(service)),
+            // When a Service loses its selector, its Endpoints object remains and is managed by the user from then on.
+            (false, _, Some(old)) if !old.from_slices => {
+                Some(Endpoints { derived: false, ip_families: Vec::new(), ..old.clone() })
+            }
+            (false, ..) => self.has_slices(&key).then(|| Endpoints {
+                metadata: Some(derive::metadata(service)),
+                from_slices: true,
+                ..Endpoints::default()
+            }),
+        };
+        let Some(mut record) = record else {
+            self.remove(&key);
+            return;
+        };
+        if record.derived || record.from_slices {
+            record = self.with_metadata(record, service, old);
+        }
+        self.write(slices::joined(record, self.given(&key)).into());
+    }
+
+    fn derive_whole(&self, service: &Service) -> Endpoints {
+        let pods = self.state.pods_for(service);
+        let pods = pods.iter().filter_map(|object| object.as_pod());
+        derive::derive(service, pods, |name| self.state.node(name), self.state.rules())
+    }
+
+    /// Recomputes only the endpoints of `pods`. The result equals a full derivation because no endpoint depends on
+    /// other pods.
+    fn derive_pods(&self, service: &Service, old: &Endpoints, pods: &BTreeSet<String>) -> Endpoints {
+        let namespace = service.metadata.as_ref().map(|metadata| metadata.namespace.as_str()).unwrap_or_default();
+        let stack = self.state.stack();
+        let anew = |name: &String| {
+            let pod = self.state.get(&Key::new(Kind::Pod, namespace, name));
+            let Some(pod) = pod.as_ref().and_then(|object| object.as_pod()) else { return Vec::new() };
+            let node = derive::node_of(pod).and_then(|name| self.state.node(name));
+            derive::endpoints(service, pod, node, self.state.rules())
+        };
+        let kept = slices::own(old).filter(|endpoint| !pods.contains(&endpoint.pod_name)).cloned();
+        derive::record(service, kept.chain(pods.iter().flat_map(anew)).collect(), stack)
+    }
+
+    /// Sets the UID and creation timestamp of a generated Endpoints object, preserving those of `old` if it exists.
+    fn with_metadata(&self, mut record: Endpoints, service: &Service, old: Option<&Endpoints>) -> Endpoints {
+        let old = old.and_then(|old| old.metadata.as_ref());
+        let derived = record.metadata.get_or_insert_default();
+        let owner = service.metadata.as_ref().map(|metadata| metadata.uid.as_str()).unwrap_or_default();
+        *derived = ObjectMeta {
+            uid: old.map_or_else(|| derived_uid(owner), |old| old.uid.clone()),
+            creation_timestamp: old.map_or_else(|| self.now(), |old| old.creation_timestamp.clone()),
+            ..std::mem::take(derived)
+        };
+        record
+    }
+}
+
+/// Returns the UID of a generated Endpoints object. No entry supplies one, so it is derived from the Service's UID.
+fn derived_uid(owner: &str) -> String {
+    let hash = Sha256::new().chain_update("endpoints of ").chain_update(owner).finalize();
+    let hex: String = hash.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    // Format as an RFC 9562 version 8 (custom) UUID.
+    format!("{}-{}-8{}-a{}-{}", &hex[0..8], &hex[8..12], &hex[13..16], &hex[17..20], &hex[20..32])
+}

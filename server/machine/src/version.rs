@@ -1,0 +1,187 @@
+//! The machine version, which selects the state machine rules that all members apply.
+//!
+//! It is raised only by a log entry, once every member's binary supports the new version. Until then, members of either
+//! version reject the commands that require it.
+//!
+//! Invariant: a member that runs an older binary never encounters an unknown command or record field. It would have to
+//! stop if it did, because skipping the command or dropping the field would make its state diverge.
+
+use crate::access;
+use crate::ranges::Cidrs;
+use fairlead_proto::internal::v1::{InitCluster, command};
+use fairlead_proto::v1::{Endpoints, Object};
+
+/// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
+/// interpret the log and must stop.
+pub const MACHINE_VERSION: u32 = 9;
+
+/// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
+/// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
+/// host ports can be dual-stack.
+pub const HOST_NETWORKS: u32 = 9;
+
+/// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
+/// [`MACHINE_VERSION`] and adding a case here.
+#[must_use]
+pub fn needed(command: &command::Kind) -> u32 {
+    match command {
+        command::Kind::ReportHost(_) | command::Kind::SetMemberOverlaps(_) => HOST_NETWORKS,
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_host_report) => HOST_NETWORKS,
+        command::Kind::ReportPods(report) if report.pods.iter().any(|pod| pod.dual_stack_host_ports) => HOST_NETWORKS,
+        // Older binaries support only one pod CIDR per node.
+        command::Kind::NodeUp(up) if !up.other_pod_cidr.is_empty() => 7,
+        // Older binaries support only one Service CIDR.
+        command::Kind::InitCluster(init) if is_dual_stack(init) => 6,
+        // Version 5 added EndpointSlice objects and the slice fields of Endpoints.
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_slices) => 5,
+        // Version 5 also added user bearer tokens as a kind of access record.
+        command::Kind::PutAccess(put) if access::is_user_token(put) => 5,
+        // Version 4 added Event objects.
+        command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| it.as_event().is_some()) => 4,
+        // Version 3 added `managedFields`.
+        command::Kind::Put(put) if put.object.as_ref().is_some_and(|it| !it.metadata().managed_fields.is_empty()) => 3,
+        command::Kind::SetDrained(_) => 2,
+        command::Kind::Put(_)
+        | command::Kind::Delete(_)
+        | command::Kind::ReportPods(_)
+        | command::Kind::NodeUp(_)
+        | command::Kind::ExpireNode(_)
+        | command::Kind::SetMember(_)
+        | command::Kind::RemoveMember(_)
+        | command::Kind::SetMachineVersion(_)
+        | command::Kind::InitCluster(_)
+        | command::Kind::PutAccess(_)
+        | command::Kind::DeleteAccess(_)
+        | command::Kind::UseToken(_) => 1,
+    }
+}
+
+fn is_dual_stack(init: &InitCluster) -> bool {
+    init.service_cidr.parse::<Cidrs>().is_ok_and(|cidrs| cidrs.iter().count() > 1)
+}
+
+fn has_host_report(object: &Object) -> bool {
+    object.as_node().is_some_and(|node| !node.host_report.is_empty())
+}
+
+fn has_slices(object: &Object) -> bool {
+    let tells =
+        |record: &Endpoints| record.from_slices || record.endpoints.iter().any(|endpoint| !endpoint.slice.is_empty());
+    object.as_slice().is_some() || object.as_endpoints().is_some_and(tells)
+}
+
+/// Returns the highest machine version that all members support, given the version that each reports.
+///
+/// A reported 0 counts as 1. Returns `None` if a member did not respond or there are no members.
+#[must_use]
+pub fn common(members: impl IntoIterator<Item = Option<u32>>) -> Option<u32> {
+    members.into_iter().try_fold(u32::MAX, |least, one| Some(least.min(one?.max(1)))).filter(|least| *least != u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::World;
+    use fairlead_proto::internal::v1::rejection::Code;
+    use fairlead_proto::internal::v1::{Member, SetDrained, SetMachineVersion, SetMember};
+
+    #[test]
+    fn rejects_newer_command_until_version_is_raised() {
+        let mut world = World::new();
+        let member = Member { id: 1, name: "a".into(), ..Member::default() };
+        world.run(command::Kind::SetMember(SetMember { member: Some(member.clone()), join: false }));
+        let drain = || command::Kind::SetDrained(SetDrained { id: 1, drained: true });
+        let digest = world.snapshot.state.digest_hex();
+        let refused = world.run(drain()).outcome.rejection.unwrap();
+        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
+        assert!(refused.message.contains("version 2"), "{refused:?}");
+        assert_ne!(world.snapshot.state.digest_hex(), digest, "a rejected entry is still counted");
+        assert!(world.snapshot.state.members().all(|member| !member.drained));
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 2 }));
+        assert_eq!(world.run(drain()).outcome.rejection, None);
+        // SetMember does not reset the drained flag.
+        world.run(command::Kind::SetMember(SetMember { member: Some(member), join: false }));
+        assert!(world.snapshot.state.members().all(|member| member.drained));
+        // The version never decreases.
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 1 }));
+        assert_eq!(world.snapshot.state.machine_version(), 2);
+    }
+
+    #[test]
+    fn managed_fields_require_version_3() {
+        use crate::fixtures::{put_with, service};
+        let mut world = World::new();
+        let owned = || {
+            let mut object: fairlead_proto::v1::Object = service("web").into();
+            "[]".clone_into(&mut object.metadata_mut().unwrap().managed_fields);
+            put_with(object, None)
+        };
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 2 }));
+        let refused = world.run(owned()).outcome.rejection.unwrap();
+        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 3 }));
+        assert_eq!(world.run(owned()).outcome.rejection, None);
+    }
+
+    #[test]
+    fn events_require_version_4() {
+        let mut world = World::new();
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 3 }));
+        let event = || crate::fixtures::put_with(crate::fixtures::event("a").into(), None);
+        assert_eq!(world.run(event()).outcome.rejection.unwrap().code(), Code::Unsupported);
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
+        assert_eq!(world.run(event()).outcome.rejection, None);
+    }
+
+    #[test]
+    fn slices_require_version_5() {
+        use crate::fixtures::{put_with, slice};
+        let mut world = World::new();
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
+        let put = || put_with(slice("web-1", "web", &["10.9.0.1"]).into(), None);
+        assert_eq!(world.run(put()).outcome.rejection.unwrap().code(), Code::Unsupported);
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 5 }));
+        assert_eq!(world.run(put()).outcome.rejection, None);
+    }
+
+    #[test]
+    fn user_tokens_require_version_5() {
+        let mut world = World::new();
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 4 }));
+        let token = || crate::fixtures::put_user_token("0123456789");
+        let refused = world.run(token()).outcome.rejection.unwrap();
+        assert_eq!(refused.code(), Code::Unsupported, "{refused:?}");
+        assert!(refused.message.contains("machine version 5"), "{refused:?}");
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 5 }));
+        assert_eq!(world.run(token()).outcome.rejection, None);
+    }
+
+    #[test]
+    fn dual_stack_init_requires_version_6() {
+        let init = |service_cidr: &str| {
+            command::Kind::InitCluster(InitCluster {
+                cluster_id: "cluster".into(),
+                service_cidr: service_cidr.into(),
+                node_port_first: 30_000,
+                node_port_last: 32_767,
+                machine_version: MACHINE_VERSION,
+                ..InitCluster::default()
+            })
+        };
+        let (one, two) = (init("10.96.0.0/12"), init("10.96.0.0/12,fd00:96::/112"));
+        assert_eq!((needed(&one), needed(&two)), (1, 6));
+        let mut world = World::unfounded();
+        assert_eq!(world.run(two.clone()).outcome.rejection.unwrap().code(), Code::Unsupported);
+        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 6 }));
+        assert_eq!(world.run(two).outcome.rejection, None);
+        assert_eq!(world.snapshot.state.settings().service_cidr, "10.96.0.0/12,fd00:96::/112");
+    }
+
+    #[test]
+    fn common_version_is_lowest_reported() {
+        assert_eq!(common([Some(2), Some(3), Some(2)]), Some(2));
+        assert_eq!(common([Some(2), Some(0)]), Some(1), "0 counts as version 1");
+        assert_eq!(common([Some(2), None]), None);
+        assert_eq!(common([]), None);
+    }
+}

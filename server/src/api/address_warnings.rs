@@ -1,0 +1,137 @@
+//! Warnings about a written Service's external addresses, and about ignored status fields. Performs no IO.
+//!
+//! Kubernetes accepts conflicting external addresses, but nodes can route each address and port to only one Service.
+
+use crate::machine::State;
+use fairlead_proto::v1::{Kind, Object, Service};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// Returns address conflict warnings for a Service that was just written. `may_see` returns whether the caller may read
+/// a namespace; Services in namespaces that it cannot read are not named.
+pub fn warnings(state: &State, written: &Object, may_see: impl Fn(&str) -> bool) -> Vec<String> {
+    let Some(service) = written.as_service() else { return Vec::new() };
+    let key = written.key();
+    let mut warnings = Vec::new();
+    for address in outside(service) {
+        let owner = address.parse::<IpAddr>().ok().and_then(|address| state.service_at(address));
+        if owner.is_some_and(|owner| *owner != key) {
+            warnings.push(format!(
+                "{address} is the ClusterIP of another service; nodes will not route it to this service"
+            ));
+            continue;
+        }
+        let others = state.held_after(Kind::Service, "", None).filter(|(other, _)| **other != key);
+        let rivals = others.filter(|(_, held)| held.may_have(&[address])).filter(|(_, held)| {
+            let other = held.object();
+            let claims = other.as_service().is_some_and(|other| outside(other).contains(address));
+            claims && other.as_service().is_some_and(|other| !ports(other).is_disjoint(&ports(service)))
+        });
+        if let Some((rival, _)) = rivals.into_iter().next() {
+            let whose = match may_see(&rival.namespace) {
+                true => format!("service {}/{}", rival.namespace, rival.name),
+                false => "a service in another namespace".to_owned(),
+            };
+            warnings.push(format!(
+                "{address} is also claimed by {whose} on the same port; only one of the two services will \
+                     receive its traffic"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns a warning if the request set status addresses that the write left unchanged.
+pub fn ignored_status(given: &Object, written: &Object) -> Option<String> {
+    let address = |object: &Object| object.as_pod().and_then(|pod| Some(pod.status.as_ref()?.pod_ip.clone()));
+    if let Some(given) = address(given).filter(|given| !given.is_empty())
+        && address(written).is_some_and(|kept| kept != given)
+    {
+        return Some("status.podIP was not changed; use --subresource=status to update it".to_owned());
+    }
+    let ingress =
+        |object: &Object| object.as_service().and_then(|service| service.status.as_ref()?.load_balancer.clone());
+    let given = ingress(given).filter(|status| !status.ingress.is_empty())?;
+    let addresses = |status: &fairlead_proto::v1::LoadBalancerStatus| -> Vec<(String, String)> {
+        status.ingress.iter().map(|one| (one.ip.clone(), one.hostname.clone())).collect()
+    };
+    let kept = ingress(written).unwrap_or_default();
+    (addresses(&given) != addresses(&kept))
+        .then(|| "status.loadBalancer was not changed; use --subresource=status to update it".to_owned())
+}
+
+/// Returns a Service's external IPs and load balancer ingress IPs.
+fn outside(service: &Service) -> BTreeSet<&str> {
+    let external = service.spec.iter().flat_map(|spec| &spec.external_ips).map(String::as_str);
+    let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
+    external.chain(ingress.map(|one| one.ip.as_str())).filter(|address| !address.is_empty()).collect()
+}
+
+fn ports(service: &Service) -> BTreeSet<(&str, i32)> {
+    service.spec.iter().flat_map(|spec| &spec.ports).map(|port| (port.protocol.as_str(), port.port)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::fixtures::World;
+    use fairlead_proto::internal::v1::{Put, command};
+    use fairlead_proto::v1::{
+        LoadBalancerIngress, LoadBalancerStatus, ObjectMeta, Pod, PodStatus, ServicePort, ServiceSpec, ServiceStatus,
+    };
+    use prost::Message as _;
+
+    fn service((namespace, name): (&str, &str), address: &str, port: i32) -> Object {
+        let metadata = ObjectMeta { namespace: namespace.into(), name: name.into(), ..ObjectMeta::default() };
+        let ports = vec![ServicePort { port, protocol: "TCP".into(), ..ServicePort::default() }];
+        let ingress = vec![LoadBalancerIngress { ip: address.into(), ..LoadBalancerIngress::default() }];
+        Service {
+            metadata: Some(metadata),
+            spec: Some(ServiceSpec { r#type: "LoadBalancer".into(), ports, ..ServiceSpec::default() }),
+            status: Some(ServiceStatus {
+                load_balancer: Some(LoadBalancerStatus { ingress }),
+                ..ServiceStatus::default()
+            }),
+            ..Service::default()
+        }
+        .into()
+    }
+
+    #[test]
+    fn warns_about_address_claimed_by_another_service() {
+        let mut world = World::new();
+        let mut write = |object: Object| {
+            let outcome = world.run(command::Kind::Put(Put { object: Some(object.into()), ..Put::default() })).answer();
+            assert_eq!(outcome.rejection, None);
+            Object::decode(outcome.object).unwrap()
+        };
+        let first = write(service(("default", "first"), "192.0.2.10", 80));
+        let own = first.as_service().unwrap().spec.as_ref().unwrap().cluster_ip.clone();
+        let (second, other_port) = (
+            write(service(("default", "second"), "192.0.2.10", 80)),
+            write(service(("default", "third"), "192.0.2.10", 81)),
+        );
+        let thief = write(service(("default", "thief"), &own, 80));
+        let state = &world.snapshot.state;
+        let told = |object: &Object, sees: bool| warnings(state, object, |_| sees).join("\n");
+        assert!(told(&second, true).contains("also claimed by service default/first"), "{}", told(&second, true));
+        assert!(told(&second, false).contains("a service in another namespace"));
+        assert_eq!(told(&other_port, true), "");
+        assert!(told(&thief, true).contains("ClusterIP of another service"));
+        let given = service(("default", "first"), "192.0.2.11", 80);
+        assert!(ignored_status(&given, &first).is_some());
+        assert_eq!(ignored_status(&first, &first), None);
+        assert!(ignored_status(&service(("default", "first"), "", 80), &first).is_some());
+    }
+
+    #[test]
+    fn warns_about_ignored_pod_ip() {
+        let pod = |address: &str| {
+            let status = PodStatus { pod_ip: address.into(), ..PodStatus::default() };
+            Object::from(Pod { status: Some(status), ..Pod::default() })
+        };
+        assert!(ignored_status(&pod("10.0.0.2"), &pod("10.0.0.1")).unwrap().contains("status.podIP"));
+        assert_eq!(ignored_status(&pod("10.0.0.1"), &pod("10.0.0.1")), None);
+        assert_eq!(ignored_status(&pod(""), &pod("10.0.0.1")), None, "no address was requested");
+    }
+}

@@ -1,0 +1,298 @@
+//! Cluster-wide node status. Each server reports the progress of its connected nodes to the leader, and any member can
+//! query the leader for the combined result.
+
+use crate::raft::{Consensus, PeerApi};
+use crate::runtime::alarms::Alarms;
+use crate::sync::node_progress::Board;
+use crate::sync::session::Sessions;
+use fairlead_proto::internal::v1::{
+    BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
+    ReportNodesResponse,
+};
+use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, NodeProgress};
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Maximum interval between full reports to the leader, so that a missing heartbeat is the node's fault and not this
+/// server's.
+const REPORT_EVERY: Duration = Duration::from_millis(500);
+/// Minimum interval between reports, so that many acknowledgements are batched into one.
+const REPORT_PAUSE: Duration = Duration::from_millis(2);
+/// Timeout for a status request to another member.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a request to the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Provides the status of all nodes and members, querying the leader and other members as needed.
+pub struct Nodes {
+    consensus: Consensus,
+    /// Progress of the nodes connected to this server.
+    local: Arc<Board>,
+    /// Progress of all nodes. Populated only on the leader.
+    pub cluster: Arc<Board>,
+    /// Active cluster-wide alarms. Populated only on the leader.
+    pub alarms: Arc<Alarms>,
+    /// Active alarms about this member itself.
+    pub own: Arc<Alarms>,
+    /// This server's advertised addresses.
+    pub addresses: Addresses,
+}
+
+/// The node progress and active alarms returned by [`Nodes::overview`].
+pub struct Shown {
+    /// Progress of every node.
+    pub nodes: Vec<NodeProgress>,
+    /// Active alarms.
+    pub alarms: Vec<String>,
+    /// Whether the data came from the leader. If `false`, `nodes` reflects only this server's local knowledge.
+    pub known: bool,
+}
+
+impl Nodes {
+    /// Creates the status provider. `local` tracks the nodes connected to this server.
+    #[must_use]
+    pub fn new(consensus: Consensus, local: Arc<Board>) -> Self {
+        let (cluster, alarms, own) = (Arc::default(), Arc::default(), Arc::default());
+        Self { consensus, local, cluster, alarms, own, addresses: Addresses::default() }
+    }
+
+    /// Returns the number of nodes connected to this server.
+    #[must_use]
+    pub fn local(&self) -> usize {
+        self.local.len()
+    }
+
+    /// Waits until the local or cluster-wide node progress changes.
+    pub async fn changed(&self) {
+        tokio::select! {
+            () = self.cluster.changed() => {}
+            () = self.local.changed() => {}
+        }
+    }
+
+    /// Returns the status that each member reports about itself, sorted by name.
+    ///
+    /// For a member that does not respond, the entry contains its membership data and the error.
+    pub async fn members(&self) -> Vec<MemberStatus> {
+        let raft = self.consensus.status();
+        let (own, voters) = (raft.id, &raft.voters);
+        let asked = self.consensus.members().into_iter().map(|member| async move {
+            if member.id == own {
+                return own_status(&self.consensus, self);
+            }
+            let ask = async {
+                let mut peer = self.consensus.peer(member.id).await.map_err(|error| error.to_string())?;
+                let answer = peer.member_status(MemberStatusRequest {}).await;
+                answer.map(tonic::Response::into_inner).map_err(|status| status.message().to_owned())
+            };
+            let answer = tokio::time::timeout(MEMBER_TIMEOUT, ask)
+                .await
+                .unwrap_or_else(|_| Err("no response within 1 s".into()));
+            answer.unwrap_or_else(|error| MemberStatus {
+                id: member.id,
+                name: member.name.clone(),
+                peer_address: member.peer_address.clone(),
+                grpc_address: member.grpc_address.clone(),
+                voter: voters.contains(&member.id),
+                error,
+                ..MemberStatus::default()
+            })
+        });
+        let mut members = futures::future::join_all(asked).await;
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
+    }
+
+    /// Returns node progress and alarms from the leader, or local data if the leader is unreachable.
+    pub async fn board(&self) -> Shown {
+        if self.consensus.is_leader() {
+            return Shown { nodes: self.progress(&self.cluster), alarms: self.alarms.list(), known: true };
+        }
+        let ask = async {
+            let leader = self.consensus.status().leader?;
+            let mut peer = self.consensus.peer(leader).await.ok()?;
+            let request = BoardRequest { header: Some(self.consensus.header(leader)) };
+            peer.board(request).await.ok().map(tonic::Response::into_inner)
+        };
+        match tokio::time::timeout(LEADER_TIMEOUT, ask).await {
+            Ok(Some(board)) => Shown { nodes: board.nodes, alarms: board.alarms, known: true },
+            _ => Shown {
+                nodes: self.progress(&self.local),
+                alarms: vec![
+                    "the leader is unreachable; node status reflects only this server's local view".to_owned(),
+                ],
+                known: false,
+            },
+        }
+    }
+
+    fn progress(&self, board: &Board) -> Vec<NodeProgress> {
+        let snapshot = self.consensus.local();
+        let nodes: BTreeMap<String, bool> =
+            snapshot.state.leases().map(|lease| (lease.node.clone(), !lease.expired)).collect();
+        board.progress(&nodes, snapshot.state.revision())
+    }
+
+    /// Reports the progress of this server's nodes to the leader until cancelled.
+    pub async fn report(self: Arc<Self>, cancel: CancellationToken) {
+        // The leader that received the last full report, and when.
+        let mut told: Option<(u64, Instant)> = None;
+        loop {
+            let changed = self.local.changed();
+            let raft = self.consensus.status();
+            if let Some(leader) = raft.leader {
+                let knows = told.is_some_and(|(to, at)| to == leader && at.elapsed() < REPORT_EVERY);
+                let nodes = if knows { self.local.news() } else { self.local.reports() };
+                if !self.report_to(leader, (raft.name, nodes)).await {
+                    told = None;
+                } else if !knows {
+                    told = Some((leader, Instant::now()));
+                }
+            }
+            let left = REPORT_EVERY.saturating_sub(told.map_or(Duration::ZERO, |(_, at)| at.elapsed()));
+            tokio::select! {
+                () = cancel.cancelled() => return,
+                _ = tokio::time::timeout(left, changed) => {}
+            }
+            tokio::time::sleep(REPORT_PAUSE).await;
+        }
+    }
+
+    /// Sends `nodes` to the leader. Returns `false` if the leader may not have received the report.
+    async fn report_to(&self, leader: u64, (server, nodes): (String, Vec<NodeReport>)) -> bool {
+        if self.consensus.is_leader() {
+            self.cluster.take_report(&server, nodes);
+            return true;
+        }
+        if nodes.is_empty() {
+            return true;
+        }
+        let send = async {
+            let mut peer = self.consensus.peer(leader).await.ok()?;
+            let request = ReportNodesRequest { header: Some(self.consensus.header(leader)), server, nodes };
+            peer.report_nodes(request).await.ok()
+        };
+        let answer = tokio::time::timeout(LEADER_TIMEOUT, send).await.ok().flatten();
+        let heard = answer.is_some_and(|answer| answer.get_ref().accepted);
+        if !heard {
+            tracing::debug!(leader, "failed to report nodes to the leader");
+        }
+        heard
+    }
+}
+
+/// Implements the [`PeerApi`] that other members call.
+///
+/// It is created before Raft starts, and returns UNAVAILABLE until [`Self::initialize`] is called.
+#[derive(Default)]
+pub struct PeerFace {
+    inner: OnceLock<(Arc<Nodes>, Arc<Sessions>)>,
+}
+
+impl PeerFace {
+    /// Supplies the components that exist only once Raft is running.
+    pub fn complete(&self, nodes: Arc<Nodes>, sessions: Arc<Sessions>) {
+        let _ = self.inner.set((nodes, sessions));
+    }
+
+    fn parts(&self) -> Result<&(Arc<Nodes>, Arc<Sessions>), tonic::Status> {
+        self.inner.get().ok_or_else(|| tonic::Status::unavailable("starting"))
+    }
+}
+
+#[tonic::async_trait]
+impl PeerApi for PeerFace {
+    async fn report_nodes(&self, request: ReportNodesRequest) -> Result<ReportNodesResponse, tonic::Status> {
+        let (nodes, _) = self.parts()?;
+        let accepted = nodes.consensus.is_leader();
+        if accepted {
+            nodes.cluster.take_report(&request.server, request.nodes);
+        }
+        Ok(ReportNodesResponse { accepted })
+    }
+
+    async fn board(&self, _: BoardRequest) -> Result<BoardResponse, tonic::Status> {
+        let (nodes, _) = self.parts()?;
+        if !nodes.consensus.is_leader() {
+            return Err(tonic::Status::failed_precondition("not the leader"));
+        }
+        Ok(BoardResponse { nodes: nodes.progress(&nodes.cluster), alarms: nodes.alarms.list() })
+    }
+
+    async fn member_status(&self) -> Result<MemberStatus, tonic::Status> {
+        let (nodes, _) = self.parts()?;
+        Ok(own_status(&nodes.consensus, nodes))
+    }
+
+    async fn dataplane(&self, request: DataplaneRequest) -> Result<DataplaneResponse, tonic::Status> {
+        let (_, sessions) = self.parts()?;
+        Ok(DataplaneResponse { nodes: local_dataplane(sessions, &request).await })
+    }
+
+    async fn drift(&self) -> Result<DriftResponse, tonic::Status> {
+        let (_, sessions) = self.parts()?;
+        Ok(DriftResponse { events: sessions.drifts.events() })
+    }
+}
+
+/// Returns this member's status.
+#[must_use]
+pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
+    let raft = consensus.status();
+    let snapshot = consensus.local();
+    let own = consensus.members().into_iter().find(|member| member.id == raft.id);
+    MemberStatus {
+        id: raft.id,
+        name: raft.name,
+        peer_address: own.as_ref().map(|member| member.peer_address.clone()).unwrap_or_default(),
+        grpc_address: own.map(|member| member.grpc_address).unwrap_or_default(),
+        leader: raft.leader == Some(raft.id),
+        voter: raft.voters.contains(&raft.id),
+        term: raft.term,
+        applied_index: raft.applied_index,
+        revision: snapshot.state.revision(),
+        state_digest: snapshot.state.digest_hex(),
+        error: String::new(),
+        last_log_index: raft.last_log_index,
+        drained: consensus.is_drained(),
+        machine_version: MACHINE_VERSION,
+        free_bytes: consensus.free_bytes().unwrap_or(0),
+        alarms: nodes.own.list(),
+        https_address: nodes.addresses.https.clone(),
+        metrics_address: nodes.addresses.metrics.clone(),
+        dns_address: nodes.addresses.dns.clone(),
+        clock_ms: now_ms(),
+    }
+}
+
+/// Queries the data planes of the nodes that are connected to this server.
+pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) -> Vec<NodeDataplane> {
+    let wanted = sessions.links.connected().into_iter().filter(|node| request.node.is_empty() || *node == request.node);
+    let asked = wanted.map(|node| async move {
+        let query = DataplaneQuery {
+            query_id: 0,
+            rules: request.rules,
+            diff: request.diff,
+            observed: request.observed,
+            trace: request.trace.clone(),
+            reach: request.reach.clone(),
+        };
+        let answer = sessions.links.dataplane(&node, query).await;
+        NodeDataplane { node, answer }
+    });
+    futures::future::join_all(asked).await
+}
+
+/// A server's advertised addresses, as `host:port`. An address is empty if it is unknown or unreachable from other
+/// hosts.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Addresses {
+    /// The address of the REST API over TLS. The host is always an IP address.
+    pub https: String,
+    /// The address of the metrics endpoint.
+    pub metrics: String,
+    /// The address of the DNS server.
+    pub dns: String,
+}

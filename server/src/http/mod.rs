@@ -1,0 +1,233 @@
+//! The HTTP server loop, and the `/metrics`, `/livez` and `/readyz` endpoints.
+
+pub mod prometheus_sd;
+
+use crate::pki::Identity;
+use crate::raft::Consensus;
+use crate::transport::connection_limit::{self, Seats};
+use crate::transport::listener::Caller;
+use crate::transport::listener::HttpListener;
+use axum::extract::{RawQuery, State};
+use axum::http::StatusCode;
+use axum::middleware::from_fn_with_state;
+use axum::response::IntoResponse;
+use axum::routing::get;
+use axum::serve::Listener as _;
+use axum::{Extension, Router};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Timeout for receiving request headers on the metrics port, and for any connection's graceful shutdown.
+const HEADERS_WITHIN: Duration = Duration::from_secs(10);
+
+/// Resource limits of an HTTP listener.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Maximum number of open connections. At the limit, an idle connection is evicted to admit a new one.
+    pub connections: usize,
+    /// Maximum connection lifetime, after which it is shut down gracefully. `None` means unlimited.
+    pub life: Option<Duration>,
+    /// Maximum number of concurrent HTTP/2 streams per connection.
+    pub streams: u32,
+    /// Timeout for receiving HTTP/1 request headers. It also limits the idle time between requests.
+    pub head_within: Duration,
+}
+
+impl Limits {
+    /// Limits for the metrics port, which is scraped periodically.
+    pub const SCRAPED: Self =
+        Self { connections: 256, life: Some(Duration::from_secs(600)), streams: 32, head_within: HEADERS_WITHIN };
+    /// Limits for the REST API port, which has many clients and long-lived watches.
+    pub const SERVED: Self =
+        Self { connections: 8_192, life: None, streams: 1_000, head_within: Duration::from_secs(90) };
+}
+
+/// Maximum size of an HTTP/1 connection's buffer in bytes, which limits the request headers.
+const MAX_BUFFER: usize = 64 * 1024;
+/// A member is not ready if it cannot complete a linearizable read within this time.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the router for `/livez`, `/healthz` and `/readyz`.
+///
+/// A member is live while its storage works. It is ready while it also has its data and a quorum confirms reads, which
+/// tells a rolling restart that it may proceed to the next member.
+pub fn health(consensus: Consensus) -> Router {
+    Router::new()
+        .route("/livez", get(livez))
+        .route("/healthz", get(livez))
+        .route("/readyz", get(readyz))
+        .with_state(consensus)
+}
+
+/// Returns the router for `/metrics`, which requires a client certificate.
+pub fn metrics(render: RenderMetrics) -> Router {
+    let answer = move |Extension(caller): Extension<Caller>| async move {
+        match refused(&caller) {
+            Some(refused) => refused.into_response(),
+            None => render().into_response(),
+        }
+    };
+    Router::new().route("/metrics", get(answer))
+}
+
+/// Returns a 401 response if the caller is anonymous.
+pub(crate) fn refused(caller: &Caller) -> Option<(StatusCode, &'static str)> {
+    let is_nobody = caller.identity == Identity::Anonymous;
+    is_nobody.then_some((StatusCode::UNAUTHORIZED, "a client certificate issued by this cluster is required\n"))
+}
+
+/// Serves `router` on `listener` until cancelled.
+///
+/// # Errors
+/// Currently never fails: the listener retries failed accepts itself.
+pub async fn serve(
+    mut listener: HttpListener,
+    (router, limits): (Router, Limits),
+    cancel: CancellationToken,
+) -> std::io::Result<()> {
+    let seats = Seats::new(limits.connections);
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(MAX_BUFFER);
+    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(limits.streams).max_header_list_size(MAX_HEADERS);
+    builder.http2().keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+    loop {
+        let next = async {
+            let accepted = listener.accept().await;
+            (accepted, seats.take().await)
+        };
+        let ((connection, caller), seat) = tokio::select! {
+            () = cancel.cancelled() => return Ok(()),
+            next = next => next,
+        };
+        let seated = from_fn_with_state(seat.requests.clone(), connection_limit::seated);
+        let service = TowerToHyperService::new(router.clone().layer(seated).layer(Extension(caller)));
+        let (builder, cancel) = (builder.clone(), cancel.clone());
+        let life = async move {
+            match limits.life {
+                Some(life) => tokio::time::sleep(life).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::spawn(async move {
+            let seat = seat;
+            let served = builder.serve_connection(TokioIo::new(connection), service);
+            tokio::pin!(served);
+            tokio::select! {
+                _ = served.as_mut() => {}
+                () = life => served.as_mut().graceful_shutdown(),
+                () = cancel.cancelled() => served.as_mut().graceful_shutdown(),
+                () = seat.wanted.cancelled() => return,
+            }
+            let _ = tokio::time::timeout(HEADERS_WITHIN, served).await;
+        });
+    }
+}
+
+/// The query parameters of `/readyz` and `/livez`, which match those of Kubernetes.
+#[derive(Debug, Default)]
+struct Asked {
+    /// Whether to list the result of every check.
+    verbose: bool,
+    /// Names of checks to ignore.
+    exclude: Vec<String>,
+}
+
+impl Asked {
+    fn parse(query: Option<&str>) -> Self {
+        let mut asked = Self::default();
+        for pair in query.unwrap_or_default().split('&') {
+            match pair.split_once('=').unwrap_or((pair, "")) {
+                ("verbose", _) => asked.verbose = true,
+                ("exclude", names) => asked.exclude.extend(names.split([',', ' ', '+']).map(str::to_owned)),
+                _ => {}
+            }
+        }
+        asked
+    }
+}
+
+/// The name of a health check, and its error message if it failed.
+type Check = (&'static str, Option<String>);
+
+async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    judged("livez", vec![storage(&consensus)], &Asked::parse(query.as_deref()))
+}
+
+async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
+    let returning =
+        consensus.is_returning().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
+    judged(
+        "readyz",
+        vec![storage(&consensus), ("data", returning), ("quorum", quorum)],
+        &Asked::parse(query.as_deref()),
+    )
+}
+
+fn storage(consensus: &Consensus) -> Check {
+    ("storage", consensus.failure().map(|failure| format!("storage failed: {failure}")))
+}
+
+/// Builds the response of a health endpoint. The status is 200 if all checks that are not excluded passed.
+fn judged(what: &str, checks: Vec<Check>, asked: &Asked) -> (StatusCode, String) {
+    let excluded = |name: &str| asked.exclude.iter().any(|one| one == name);
+    let counts = |(name, _): &&Check| !excluded(name);
+    let wrong: Vec<&String> = checks.iter().filter(counts).filter_map(|(_, error)| error.as_ref()).collect();
+    let code = if wrong.is_empty() {
+        StatusCode::OK
+    } else if what == "livez" {
+        StatusCode::INTERNAL_SERVER_ERROR
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let mut text = String::new();
+    if asked.verbose {
+        for (name, error) in &checks {
+            match error {
+                _ if excluded(name) => text.push_str(&format!("[+]{name} excluded: ok\n")),
+                None => text.push_str(&format!("[+]{name} ok\n")),
+                Some(error) => text.push_str(&format!("[-]{name} failed: {error}\n")),
+            }
+        }
+        let passed = if wrong.is_empty() { "passed" } else { "failed" };
+        text.push_str(&format!("{what} check {passed}\n"));
+    } else if wrong.is_empty() {
+        text.push_str("ok\n");
+    } else {
+        let list = wrong.into_iter().cloned().collect::<Vec<_>>().join("; ");
+        text.push_str(&format!("{}: {list}\n", if what == "livez" { "not alive" } else { "not ready" }));
+    }
+    (code, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failed_check_is_reported_and_can_be_excluded() {
+        let checks = || vec![("storage", None), ("quorum", Some("nobody leads".to_owned()))];
+        let asked = |verbose: bool, exclude: &str| {
+            let query = format!("{}exclude={exclude}", if verbose { "verbose&" } else { "" });
+            Asked::parse(Some(&query))
+        };
+        let said = |asked: Asked| judged("readyz", checks(), &asked);
+        assert_eq!(said(asked(false, "")), (StatusCode::SERVICE_UNAVAILABLE, "not ready: nobody leads\n".to_owned()));
+        let (code, text) = said(asked(true, ""));
+        assert_eq!(code, StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(text, "[+]storage ok\n[-]quorum failed: nobody leads\nreadyz check failed\n");
+        assert_eq!(said(asked(false, "other,quorum")), (StatusCode::OK, "ok\n".to_owned()));
+        let (code, text) = said(asked(true, "quorum"));
+        assert_eq!(
+            (code, text.ends_with("[+]quorum excluded: ok\nreadyz check passed\n")),
+            (StatusCode::OK, true),
+            "{text}"
+        );
+        let (code, _) = judged("livez", checks(), &asked(false, ""));
+        assert_eq!(code, StatusCode::INTERNAL_SERVER_ERROR);
+    }
+}

@@ -1,0 +1,29 @@
+//! Derives openraft's configuration from the server's.
+
+/// Builds the openraft configuration. Elections are disabled on a rejoining member.
+pub(super) fn raft_config(config: &ConsensusConfig, returning: bool) -> Result<openraft::Config, String> {
+    let raft = openraft::Config {
+        cluster_name: "fairlead".into(),
+        heartbeat_interval: config.heartbeat_ms,
+        election_timeout_min: config.election_ms.0,
+        election_timeout_max: config.election_ms.1,
+        enable_elect: !returning,
+        enable_pre_vote: Some(true),
+        // A leader replicates entries before it has stored them itself. If it restarted without them and resumed its
+        // term, it would reuse their log IDs for other entries. It must therefore win an election in a new term, which
+        // fast failover starts immediately.
+        enable_leader_restore: Some(mutant::is_on(Mutant::LeaderRestore)),
+        // A leader without a quorum pauses its heartbeats periodically, so that followers that can receive from it but
+        // not reply start an election.
+        quorum_loss_probe_interval: Some(config.election_ms.1 * 2),
+        // Replicate from the start to a member that lost its data. This is safe only because a rejoining member does
+        // not vote, and a member with any other data loss fails to start.
+        allow_log_reversion: Some(true),
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
+        max_in_snapshot_log_to_keep: config.keep_entries,
+        purge_batch_size: 256,
+        install_snapshot_timeout: 300_000,
+        ..openraft::Config::default()
+    };
+    raft.validate().map_err(|error| error.to_string())
+}

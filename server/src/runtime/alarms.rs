@@ -1,0 +1,40 @@
+//! Alarms: conditions that need an operator, shown by `fairlead status` and in metrics.
+
+/// The names of all alarms.
+pub const ALARMS: &[&str] = &["audit", "backup", "disk", "divergence", "mass-failure", "space", "twins"];
+
+/// The active alarms and their messages, by name.
+#[derive(Default)]
+pub struct Alarms(Mutex<BTreeMap<&'static str, String>>);
+
+impl Alarms {
+    /// Raises the alarm `name` or replaces its message. `None` clears it.
+    pub fn set(&self, name: &'static str, message: Option<String>) {
+        debug_assert!(ALARMS.contains(&name), "unknown alarm name: {name}");
+        let mut alarms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match message {
+            Some(message) => {
+                if alarms.insert(name, message.clone()).is_none() {
+                    tracing::error!(alarm = name, sentence = message, "alarm raised");
+                }
+            }
+            None => {
+                if alarms.remove(name).is_some() {
+                    tracing::info!(alarm = name, "alarm cleared");
+                }
+            }
+        }
+    }
+
+    /// Returns the names of the active alarms.
+    #[must_use]
+    pub fn names(&self) -> Vec<&'static str> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+    }
+
+    /// Returns the messages of the active alarms.
+    #[must_use]
+    pub fn list(&self) -> Vec<String> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+}

@@ -1,0 +1,7 @@
+//! Building blocks without cluster logic: time, alarms, metric handles and trace contexts.
+
+pub mod alarms;
+pub mod metrics;
+mod poll_on_wake;
+pub mod time;
+pub mod trace_contexts;

@@ -1,0 +1,331 @@
+//! Tracks the latest status of each node's agent, both on the server that holds its stream and, through reports, on the
+//! leader.
+//!
+//! The data is in memory only. Silence is measured with this process's monotonic clock from the arrival of the last
+//! message; node clocks are never used. A new leader starts with an empty table and gives every node a fresh grace
+//! period.
+
+use crate::sync::duplicate_agents::Twins;
+use fairlead_proto::internal::v1::NodeReport;
+use fairlead_proto::model::workload::Source;
+use fairlead_proto::v1::{NodeProgress, WorkloadReport};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+use tokio::sync::futures::Notified;
+
+/// Maximum number of workload problems retained per node.
+const PROBLEMS: usize = 20;
+/// Maximum length of a workload problem, in characters.
+const PROBLEM: usize = 500;
+
+/// The latest known status of one node's agent.
+#[derive(Clone, Debug)]
+pub struct Word {
+    /// The highest revision programmed into the node's kernel.
+    pub acknowledged: u64,
+    /// The data plane mode.
+    pub mode: String,
+    /// The reason why the last revision could not be programmed, or empty if there is no error.
+    pub error: String,
+    /// The agent's version.
+    pub version: String,
+    /// The agent's metrics address as `host:port`, or empty if unknown.
+    pub metrics: String,
+    /// Expiry of the agent's certificate in seconds since the Unix epoch, or 0 if unknown.
+    pub certificate_ends_s: u64,
+    /// How long the agent may be silent before the node is considered dead.
+    pub grace: Duration,
+    /// When the last message from the agent arrived.
+    pub heard: Instant,
+    /// The name of the server that holds the node's stream.
+    pub server: String,
+    /// The agent's latest report on the workloads of its host.
+    pub workloads: Option<WorkloadReport>,
+    /// An ID that is unique to this run of the agent process, or empty if the agent sent none.
+    pub run: String,
+    /// The node's address, as reported by that run.
+    pub address: String,
+}
+
+impl Word {
+    /// Stores a workload report, truncating its problems and dropping unknown sources.
+    pub fn take_workloads(&mut self, mut report: WorkloadReport) {
+        report.problems.truncate(PROBLEMS);
+        for problem in &mut report.problems {
+            *problem = problem.chars().take(PROBLEM).collect();
+        }
+        report.found.retain(|source, _| Source::named(source).is_some());
+        self.workloads = Some(report);
+    }
+
+    fn report(&self, node: String, now: Instant) -> NodeReport {
+        NodeReport {
+            node,
+            acknowledged: self.acknowledged,
+            mode: self.mode.clone(),
+            error: self.error.clone(),
+            version: self.version.clone(),
+            metrics_address: self.metrics.clone(),
+            certificate_ends_s: self.certificate_ends_s,
+            grace_seconds: u32::try_from(self.grace.as_secs()).unwrap_or(u32::MAX),
+            silent_ms: millis(now.saturating_duration_since(self.heard)),
+            workloads: self.workloads.clone(),
+            run: self.run.clone(),
+            address: self.address.clone(),
+        }
+    }
+}
+
+/// The latest [`AgentStatus`] of each node.
+#[derive(Default)]
+pub struct Board {
+    table: Mutex<Table>,
+    /// When this member, as leader, started to evaluate leases from this table.
+    judged_since: Mutex<Option<Instant>>,
+    twins: Mutex<Twins>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct Table {
+    words: HashMap<String, Word>,
+    /// Nodes whose status changed since it was last reported.
+    news: HashSet<String>,
+}
+
+impl Board {
+    /// Sets a node's status and wakes the waiters.
+    pub fn hear(&self, node: &str, word: Word) {
+        self.lock().words.insert(node.to_owned(), word);
+        self.change(node, |_| true);
+    }
+
+    /// Modifies the status of a known node and records that it was heard from now.
+    pub fn update(&self, node: &str, change: impl FnOnce(&mut Word)) {
+        self.change(node, |word| {
+            word.heard = Instant::now();
+            change(word);
+            true
+        });
+    }
+
+    /// Advances a node's acknowledged revision past changes that did not affect it. This does not count as a heartbeat.
+    pub fn advance(&self, node: &str, revision: u64) {
+        self.change(node, |word| {
+            let advances = word.acknowledged < revision && word.error.is_empty();
+            if advances {
+                word.acknowledged = revision;
+            }
+            advances
+        });
+    }
+
+    /// Modifies the status of a known node. If `change` returns `true`, marks the node as changed and wakes the
+    /// waiters.
+    fn change(&self, node: &str, change: impl FnOnce(&mut Word) -> bool) {
+        let mut table = self.lock();
+        if table.words.get_mut(node).is_some_and(change) {
+            table.news.insert(node.to_owned());
+            drop(table);
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Removes a node whose stream has ended, unless its stream has since moved from `server` to another server.
+    pub fn forget(&self, node: &str, server: &str) {
+        let words = &mut self.lock().words;
+        if words.get(node).is_some_and(|word| word.server == server) {
+            words.remove(node);
+        }
+    }
+
+    /// Records when this member became the leader. A node that it never hears from counts as silent since then.
+    pub fn begin(&self, now: Instant) {
+        *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+    }
+
+    /// Removes all nodes and resets the start of leadership.
+    pub fn clear(&self) {
+        self.lock().words.clear();
+        self.lock_twins().clear();
+        *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Calls `f` with the status of all nodes. Updates are blocked while it runs.
+    pub fn look<T>(&self, at: impl FnOnce(&HashMap<String, Word>) -> T) -> T {
+        at(&self.lock().words)
+    }
+
+    /// Returns a future that completes on the first change after this call, even if it is first polled later.
+    pub fn changed(&self) -> Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Returns the number of nodes in the table.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.lock().words.len()
+    }
+
+    /// Returns `true` if the table has no nodes.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.lock().words.is_empty()
+    }
+
+    /// Returns a report for every node, to be sent to the leader, and clears the set of changed nodes.
+    #[must_use]
+    pub fn reports(&self) -> Vec<NodeReport> {
+        let (now, mut table) = (Instant::now(), self.lock());
+        table.news.clear();
+        table.words.iter().map(|(node, word)| word.report(node.clone(), now)).collect()
+    }
+
+    /// Returns reports for the nodes that changed since the last call to this method or [`Self::full_report`].
+    #[must_use]
+    pub fn news(&self) -> Vec<NodeReport> {
+        let (now, Table { words, news }) = (Instant::now(), &mut *self.lock());
+        news.drain().filter_map(|node| words.get(&node).map(|word| word.report(node, now))).collect()
+    }
+
+    /// Merges the reports of `server`. If a node has moved to another server, an older report does not replace its
+    /// newer status.
+    pub fn take_report(&self, server: &str, reports: Vec<NodeReport>) {
+        let now = Instant::now();
+        let (mut table, mut twins) = (self.lock(), self.lock_twins());
+        for report in reports {
+            let heard = now.checked_sub(Duration::from_millis(report.silent_ms)).unwrap_or(now);
+            twins.hear(&report.node, (&report.run, &report.address), (report.acknowledged, heard));
+            let place = table.words.entry(report.node);
+            let is_older =
+                matches!(&place, Entry::Occupied(known) if known.get().server != server && known.get().heard > heard);
+            if !is_older {
+                place.insert_entry(Word {
+                    acknowledged: report.acknowledged,
+                    mode: report.mode,
+                    error: report.error,
+                    version: report.version,
+                    metrics: report.metrics_address,
+                    certificate_ends_s: report.certificate_ends_s,
+                    grace: Duration::from_secs(u64::from(report.grace_seconds)),
+                    heard,
+                    server: server.to_owned(),
+                    workloads: report.workloads,
+                    run: report.run,
+                    address: report.address,
+                });
+            }
+        }
+        drop((table, twins));
+        self.changed.notify_waiters();
+    }
+
+    /// Returns the alarm message if several agents claim to be the same node.
+    #[must_use]
+    pub fn twins(&self) -> Option<String> {
+        self.lock_twins().alarm(Instant::now())
+    }
+
+    /// Returns the progress of each node for display. `nodes` maps the cluster's nodes to whether their lease is live.
+    #[must_use]
+    pub fn progress(&self, nodes: &BTreeMap<String, bool>, revision: u64) -> Vec<NodeProgress> {
+        let now = Instant::now();
+        let since = *self.judged_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let (table, twins) = (self.lock(), self.lock_twins());
+        // With duplicate agents, a revision counts only if all of them have acknowledged it.
+        let acknowledged =
+            |name: &str, word: &Word| twins.of(name, now).map_or(word.acknowledged, |(_, by_all)| by_all);
+        nodes
+            .iter()
+            .map(|(name, live)| match table.words.get(name) {
+                Some(word) => NodeProgress {
+                    name: name.clone(),
+                    live: *live,
+                    acknowledged: acknowledged(name, word),
+                    lag: revision.saturating_sub(acknowledged(name, word)),
+                    mode: word.mode.clone(),
+                    error: word.error.clone(),
+                    server: word.server.clone(),
+                    silent_ms: millis(now.saturating_duration_since(word.heard)),
+                    version: word.version.clone(),
+                    metrics_address: word.metrics.clone(),
+                    certificate_ends_s: word.certificate_ends_s,
+                    workloads: word.workloads.clone(),
+                    host_conditions: Vec::new(),
+                },
+                None => NodeProgress {
+                    name: name.clone(),
+                    live: *live,
+                    lag: revision,
+                    error: "not connected".to_owned(),
+                    silent_ms: since.map_or(0, |since| millis(now.saturating_duration_since(since))),
+                    ..NodeProgress::default()
+                },
+            })
+            .collect()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn lock_twins(&self) -> std::sync::MutexGuard<'_, Twins> {
+        self.twins.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(node: &str, acknowledged: u64, silent_ms: u64) -> NodeReport {
+        NodeReport { node: node.into(), acknowledged, silent_ms, grace_seconds: 5, ..NodeReport::default() }
+    }
+
+    #[test]
+    fn older_report_from_other_server_is_ignored() {
+        let board = Board::default();
+        board.take_report("n1", vec![report("node1", 7, 0)]);
+        board.take_report("n2", vec![report("node1", 3, 4_000)]);
+        assert_eq!(board.look(|words| words["node1"].acknowledged), 7);
+        board.take_report("n1", vec![report("node1", 8, 100)]);
+        assert_eq!(
+            board.look(|words| words["node1"].acknowledged),
+            8,
+            "a report from the same server always replaces the status"
+        );
+    }
+
+    #[test]
+    fn incremental_report_contains_each_change_once() {
+        let board = Board::default();
+        board.take_report("n1", vec![report("node1", 7, 0), report("node2", 7, 0)]);
+        let summarize = |reports: Vec<NodeReport>| -> Vec<_> {
+            let mut pairs: Vec<_> = reports.into_iter().map(|report| (report.node, report.acknowledged)).collect();
+            pairs.sort();
+            pairs
+        };
+        board.advance("node2", 8);
+        board.advance("node2", 9);
+        board.advance("node1", 7);
+        assert_eq!(summarize(board.news()), [("node2".to_owned(), 9)]);
+        assert_eq!(summarize(board.news()), []);
+        board.update("node1", |word| word.acknowledged = 9);
+        assert_eq!(summarize(board.reports()), [("node1".to_owned(), 9), ("node2".to_owned(), 9)]);
+        assert_eq!(summarize(board.news()), [], "a full report clears the changes");
+    }
+
+    #[test]
+    fn unknown_node_is_not_connected_with_full_lag() {
+        let nodes = BTreeMap::from([("node1".to_owned(), true)]);
+        let progress = Board::default().progress(&nodes, 9);
+        assert_eq!((progress[0].lag, progress[0].error.as_str()), (9, "not connected"));
+    }
+}

@@ -1,0 +1,195 @@
+//! The gRPC server for the client and peer ports: h2 with explicit limits, running tonic services.
+//!
+//! tonic's own server is not used because it cannot batch writes ([`cork`]) or evict idle connections, and because it
+//! needs two tasks per stream ([`stream`]).
+//!
+//! For the most frequent calls, [`mod@call`] decodes requests and [`framed`] encodes responses without tonic's codec.
+
+pub mod call;
+pub mod cork;
+pub mod framed;
+mod inline_calls;
+pub mod stream;
+
+use crate::runtime::poll_on_wake::seldom;
+use crate::transport::connection_limit::{Seat, Seats, UnderWay};
+use crate::transport::listener::Connection;
+use crate::transport::{KEEPALIVE, MAX_HEADERS};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryFutureExt as _};
+use h2::server::Builder;
+use h2::{Ping, PingPong};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+use tonic::body::Body;
+use tower::Service;
+
+/// The HTTP/2 flow-control window of a stream, in bytes.
+pub(crate) const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
+/// The HTTP/2 flow-control window of a connection, in bytes.
+pub(crate) const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// Maximum number of streams per connection that were reset before being accepted. Exceeding it closes the connection,
+/// which defends against rapid reset attacks (CVE-2023-44487).
+const MAX_RESETS: usize = 20;
+/// Maximum number of streams per connection that are reset because of client protocol errors (RUSTSEC-2024-0003).
+const MAX_FAULTS: usize = 1_024;
+
+/// Resource limits of a gRPC listener.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Maximum number of open connections. At the limit, an idle connection is evicted to admit a new one.
+    pub connections: usize,
+    /// Maximum number of concurrent calls per connection.
+    pub streams: u32,
+    /// Number of concurrent calls per connection that get their own task, which gives the lowest latency. Further calls
+    /// run inline on the connection's task.
+    pub tasks: usize,
+    /// Maximum HTTP/2 frame size, in bytes.
+    pub frame: u32,
+}
+
+impl Limits {
+    /// Limits for the client port. The connection limit is below the listener's, which also counts connections that are
+    /// waiting for a slot.
+    pub const CLIENTS: Self = Self { connections: 16_000, streams: 1_024, tasks: 2, frame: 16 * 1024 };
+    /// Limits for the peer port. Frames are large because each one costs the sender a system call.
+    pub const MEMBERS: Self = Self { streams: 65_536, tasks: usize::MAX, frame: 256 * 1024, ..Self::CLIENTS };
+}
+
+/// A gRPC service that is always ready, like tonic's services. `poll_ready` is never called.
+pub trait Services:
+    Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static
+{
+}
+
+impl<S> Services for S where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible, Future: Send>
+        + Clone
+        + Send
+        + 'static
+{
+}
+
+/// Serves until cancelled, then waits for in-flight calls to finish. Each request carries its `Caller` as an extension.
+pub async fn serve(
+    mut connections: impl Stream<Item = Connection> + Unpin,
+    (services, limits): (impl Services, Limits),
+    cancel: CancellationToken,
+) {
+    let (seats, open) = (Seats::new(limits.connections), TaskTracker::new());
+    loop {
+        let next = async { Some((connections.next().await?, seats.take().await)) };
+        let Some(Some(seated)) = cancel.run_until_cancelled(next).await else { break };
+        open.spawn(serve_one(seated, (services.clone(), limits), cancel.clone()));
+    }
+    drop((connections, services));
+    open.close();
+    open.wait().await;
+}
+
+async fn serve_one(
+    (connection, seat): (Connection, Seat),
+    (mut services, limits): (impl Services, Limits),
+    cancel: CancellationToken,
+) {
+    let caller = connection.caller();
+    let (corked, cork) = cork::corked(connection);
+    let (further, coming) = mpsc::unbounded_channel();
+    let served = async {
+        let handshake = tokio::time::timeout(2 * KEEPALIVE, http2(limits).handshake(corked));
+        let mut calls = Box::pin(cancel.run_until_cancelled(handshake)).await?.ok()?.ok()?;
+        let mut gone = seldom(gone(calls.ping_pong()?, || cork.heard()));
+        let mut stops = seldom(cancel.cancelled()).fuse();
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut gone => return Some(()),
+                () = &mut stops => calls.graceful_shutdown(),
+                next = calls.accept() => {
+                    let ((mut request, to), under_way) = (next?.ok()?, UnderWay::new(seat.requests.clone()));
+                    request.extensions_mut().insert(caller.clone());
+                    let answer = call(&mut services, request.map(|body| Body::new(stream::Incoming(body))));
+                    let answer = stream::answer(answer, to).map(|_| drop(under_way));
+                    match seat.requests.load(Ordering::Relaxed) {
+                        // The HTTP/2 stream limit excludes calls that were reset but are still running.
+                        count if count > 2 * limits.streams as usize => return None,
+                        count if count > limits.tasks => further.send(Box::pin(answer)).ok()?,
+                        _ => drop(tokio::spawn(answer)),
+                    }
+                }
+            }
+        }
+    };
+    let mut served = pin!(cork.around(Box::pin(served)));
+    // Not `biased`: any branch could use up the task's cooperative budget on every poll and starve the others.
+    tokio::select! {
+        () = inline_calls::run(coming) => {}
+        // Poll once more on eviction, because the last response may not have been sent yet.
+        () = seldom(seat.wanted.cancelled()) => drop(served.as_mut().now_or_never()),
+        _ = &mut served => {}
+    }
+}
+
+/// Calls the service, enforcing the client's `grpc-timeout`.
+fn call<S: Services>(
+    services: &mut S,
+    request: http::Request<Body>,
+) -> impl Future<Output = http::Response<Body>> + Send + use<S> {
+    let within = request.headers().get("grpc-timeout").and_then(|value| timeout(value.to_str().ok()?));
+    let answer = services.call(request).unwrap_or_else(|never| match never {});
+    let late = |_| Status::deadline_exceeded("deadline exceeded before the call completed").into_http();
+    match within {
+        Some(within) => tokio::time::timeout(within, answer).unwrap_or_else(late).boxed().left_future(),
+        None => answer.right_future(),
+    }
+}
+
+/// Completes when a client that has been silent for [`KEEPALIVE`] fails to answer a ping.
+async fn gone(mut pings: PingPong, heard: impl Fn() -> Instant) {
+    loop {
+        let before = heard();
+        tokio::time::sleep_until(before + KEEPALIVE).await;
+        if heard() == before && !matches!(tokio::time::timeout(KEEPALIVE, pings.ping(Ping::opaque())).await, Ok(Ok(_)))
+        {
+            return;
+        }
+    }
+}
+
+fn http2(limits: Limits) -> Builder {
+    let mut builder = Builder::new();
+    builder
+        .initial_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_send_buffer_size(stream::BUFFER)
+        .max_concurrent_streams(limits.streams)
+        .max_frame_size(limits.frame)
+        .max_header_list_size(MAX_HEADERS)
+        .max_pending_accept_reset_streams(MAX_RESETS)
+        .max_local_error_reset_streams(Some(MAX_FAULTS));
+    builder
+}
+
+/// Parses a `grpc-timeout` header ("Timeout" in gRPC over HTTP/2). Returns `None` if it is malformed.
+fn timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1).filter(|digits| *digits <= 8)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests;

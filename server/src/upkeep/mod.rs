@@ -1,4 +1,0 @@
-//! Storage maintenance that runs on every member: quota and disk space checks, and scheduled [`backups`].
-
-pub mod backups;
-pub mod space;
