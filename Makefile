@@ -12,7 +12,7 @@ PROFILE ?= release
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane layout jepsen \
+.PHONY: help demo test check test-deploy test-hosts fuzz build deb tarball test-package bench bench-dataplane jepsen \
 	jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -79,11 +79,6 @@ bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,0
 	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
 	@deploy/bench/dataplane.sh $(TARGET)/release/examples/dataplane $(FAIRLEAD)
 	@deploy/bench/ipvs.sh $(TARGET)/release/examples/ipvs
-
-layout: ## cli/layout.ld anew: the functions that an agent runs, which the linker puts side by side (as root)
-	@$(PREPARE) build run layout
-	$(SOURCE_ROCKSDB) cargo build --profile bench --locked --package fairlead-agent --example dataplane
-	@$(SOURCE_ROCKSDB) deploy/build/layout.py $(TARGET)
 
 jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen

@@ -1,5 +1,11 @@
 //! Errors that prevent an agent from starting, or that stop it.
 
+use crate::kernel::KernelError;
+use crate::plan::InvalidPrefix;
+use crate::view::store::StateError;
+use fairlead_proto::simulation::aside;
+use fairlead_proto::tasks::Ended;
+
 /// An error that prevents the agent from starting, or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {

@@ -1,7 +1,7 @@
-//! The node agent: programs the kernel from the latest view of the cluster and reports the status of the node's pods.
+//! The agent of one node. It keeps the kernel's rules in line with the cluster's Services, and reports the node's pods.
 //!
-//! `sync` applies the servers' deltas to the view, `reconcile` updates the kernel to match it, and `probe` runs the
-//! pods' probes. Only `plan` decides what the rules contain, and `kernel` installs them.
+//! [`sync`] applies the servers' deltas to the [`view`], [`reconcile`] brings the kernel to that view, and [`probe`]
+//! checks the node's pods. [`plan`] alone decides what the rules are, and [`kernel`] installs them.
 //!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
@@ -21,4 +21,7 @@ pub mod view;
 pub mod workload;
 
 pub use config::{Config, Mode, Security};
+pub use error::AgentError;
+pub use fairlead_agent_plan as plan;
 pub use run::modes::{clean, resolve as resolve_mode};
+pub use run::{cleanup, run};

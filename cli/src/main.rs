@@ -3,19 +3,16 @@
 mod client;
 mod daemon;
 pub mod dev_discovery;
+mod help;
 mod man;
-mod memory;
 mod options;
 mod telemetry;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 use tikv_jemallocator::Jemalloc;
 use tokio::runtime::{Builder, Runtime};
-use tokio_util::sync::CancellationToken;
 
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
@@ -32,7 +29,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 )]
 struct Cli {
     #[command(flatten)]
-    global: client::Global,
+    global: options::Global,
     #[command(subcommand)]
     command: Command,
 }
@@ -40,11 +37,11 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a server, which stores the cluster state and serves the APIs and DNS
-    Server(Box<server::ServerArgs>),
+    Server(Box<daemon::server::ServerArgs>),
     /// Run the node agent, which programs Service rules, probes pods and sends heartbeats
-    Agent(Box<agent::AgentArgs>),
+    Agent(Box<daemon::agent::AgentArgs>),
     /// Run a server, an agent and an echo pod in one process, for local experiments
-    Dev(Box<dev::DevArgs>),
+    Dev(Box<daemon::dev::DevArgs>),
     #[command(hide = true)]
     Man(man::ManArgs),
     #[command(flatten)]
@@ -52,7 +49,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let matches = Cli::command().try_get_matches();
+    let matches = command_tree().try_get_matches();
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
     let cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
@@ -77,6 +74,11 @@ fn main() -> ExitCode {
     code
 }
 
+/// Returns the definition of all commands, with their help.
+fn command_tree() -> clap::Command {
+    help::add_examples(Cli::command())
+}
+
 fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
     let mut cli = Cli::from_arg_matches(matches)?;
     cli.global.config_from_env = matches.value_source("config") == Some(ValueSource::EnvVariable);
@@ -94,15 +96,12 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
 
 async fn dispatch(name: String, cli: Cli) -> ExitCode {
     let Cli { global, command } = cli;
-    if matches!(command, Command::Server(_) | Command::Agent(_) | Command::Dev(_)) {
-        tokio::spawn(memory::give_back_now_and_then());
-    }
     let ended = match command {
-        Command::Client(verb) => return client::run(global, (name, verb)).await,
-        Command::Server(args) => server::main(&global, *args).await,
-        Command::Agent(args) => agent::main(&global, *args).await,
-        Command::Dev(args) => dev::main(&global, *args).await,
-        Command::Man(args) => man::main(&args),
+        Command::Client(verb) => return client::run(global, &name, verb, command_tree).await,
+        Command::Server(args) => daemon::server::main(&global, *args).await,
+        Command::Agent(args) => daemon::agent::main(&global, *args).await,
+        Command::Dev(args) => daemon::dev::main(&global, *args).await,
+        Command::Man(args) => man::main(&args, command_tree()),
     };
     match ended {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,7 +1,7 @@
 //! `fairlead man DIR` generates the manual pages for packaging. It is hidden from `--help`.
 
 use anyhow::Context as _;
-use clap::{Args, CommandFactory as _};
+use clap::{Args, Command};
 use std::path::PathBuf;
 
 /// Generate the manual pages (section 1)
@@ -12,9 +12,8 @@ pub struct ManArgs {
 }
 
 /// Writes one page per command, such as `fairlead.1` and `fairlead-server.1`.
-pub fn main(args: &ManArgs) -> anyhow::Result<()> {
+pub fn main(args: &ManArgs, commands: Command) -> anyhow::Result<()> {
     let shown = args.dir.display();
     std::fs::create_dir_all(&args.dir).with_context(|| format!("failed to create directory {shown}"))?;
-    clap_mangen::generate_to(crate::Cli::command(), &args.dir)
-        .with_context(|| format!("failed to write manual pages to {shown}"))
+    clap_mangen::generate_to(commands, &args.dir).with_context(|| format!("failed to write manual pages to {shown}"))
 }

@@ -4,8 +4,8 @@
 //! be dropped.
 
 use crate::options::Global;
+use crate::options::LogFormat;
 use anyhow::Context as _;
-use clap::ValueEnum;
 use fairlead_proto::metric::{Metric, MetricKind};
 use fairlead_proto::trace;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
@@ -15,7 +15,6 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{self as trace_sdk, SdkTracerProvider};
-use serde::Deserialize;
 use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -21,19 +21,27 @@ cp "$target/debug/fairlead" "$target/mutants/fairlead"
 deploy/build/build.sh "$profile" --package fairlead-jepsen --bins
 program=$target/$folder/fairlead harness=$target/$folder/fairlead-jepsen earlier=$target/$folder/earlier.bin
 deploy/build/version.sh earlier "$profile" "$earlier"
+released=$target/$folder/released.bin
+deploy/build/version.sh earlier "$profile" "$released" 19c1718
+upgrade_from_release() {
+  "$harness" run upgrade --fairlead "$program" --earlier "$released" --kubectl "$kubectl" --seconds "$1" --seed "$seed" \
+    --store "$store/from-release"
+}
 # Points at which a server dies by itself are in builds with debug assertions only.
 crash() { "$harness" run crash --fairlead "$target/mutants/fairlead" --seconds "$1" --seed "$seed" --store "$store"; }
 if [ "$form" = full ]; then
   # Optimised, twice as many: about an hour on two cores. Only with debug assertions can a program simulate.
   checked=()
-  for crate in proto server; do checked+=(--config "profile.bench.package.fairlead-$crate.debug-assertions=true"); done
+  for crate in proto server server-machine server-dns; do checked+=(--config "profile.bench.package.fairlead-$crate.debug-assertions=true"); done
   SEED=$seed SIMULATIONS=${SIMULATIONS:-2000} deploy/build/rocksdb.sh source cargo test --profile bench "${checked[@]}" --locked --package fairlead-jepsen --lib simulation -- --nocapture
   crash 300
+  upgrade_from_release 300
   "$harness" run --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 300 --seed "$seed" --store "$store"
   "$harness" run all --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 1200 --seed "$seed" --store "$store"
   "$harness" mutants --fairlead "$target/mutants/fairlead" --seconds 60 --seed "$seed" --store "$store/mutants"
 else
   crash 20
+  upgrade_from_release 16
   # Not "disk": it damages members' files, and what it finds needs hours to be rare.
   "$harness" run kill pause partition one-way loss clock power behind replace members upgrade clients agents five \
     --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"

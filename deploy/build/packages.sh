@@ -4,7 +4,7 @@
 # the machine is left as it is), and what the packages enabled is disabled again.
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
 # units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
-# Ansible collection to its rules · layout: to see what runs · demo · test · jepsen · bench · ci ·
+# Ansible collection to its rules · demo · test · jepsen · bench · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts`
 set -euo pipefail
 packages=()
@@ -28,7 +28,6 @@ for purpose in "$@"; do
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     ci) packages+=(rsync) ;;
-    layout) packages+=(valgrind python3-minimal) ;;
     bench) packages+=(etcd-server curl procps) ;;
     *) echo "packages.sh: no purpose is called $purpose: see its usage" >&2; exit 2 ;;
   esac

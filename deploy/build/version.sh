@@ -1,13 +1,12 @@
 #!/usr/bin/env bash
-# Builds another version of this program. Usage: version.sh later|earlier PROFILE FILE    (dev or release; the program goes to FILE)
-# later: this tree, which says that it is the next version, to upgrade to. earlier: a commit of before, to upgrade from; built once.
+# Builds another version of this program. Usage: version.sh later|earlier PROFILE FILE [COMMIT]    (dev or release; the program goes to FILE)
+# later: this tree with the next version number, to upgrade to. earlier: COMMIT, to upgrade from; built once.
 # Dependencies are those of the build before; what that put into the target folder is put back.
 set -euo pipefail
-usage="usage: version.sh later|earlier PROFILE FILE"
+usage="usage: version.sh later|earlier PROFILE FILE [COMMIT]"
 which=${1:?$usage} profile=${2:?$usage} file=$(realpath -m "${3:?$usage}")
-# The last commit before machine version 7: servers that are upgraded from it raise the version while they serve.
-# To be the last release's tag, once there is one.
-before=33098cd58a91
+# By default, the last commit with machine version 6 and data directory format 1.
+before=${4:-33098cd58a91}
 cd "$(dirname "$0")/../.."
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 folder=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
@@ -23,7 +22,9 @@ case $which in
   earlier)
     as=0.0.0
     [ ! -x "$file" ] || [ "$(cat "$file.is" 2> /dev/null)" != "$before" ] || exit 0
-    git archive "$before" | tar -x -C "$copy" || { echo "version.sh: an earlier program needs the history of this repository" >&2; exit 1; }
+    # Another commit may have been built here: remove its files, and give the new ones the current time for cargo.
+    find "$copy" -mindepth 1 -delete
+    git archive "$before" | tar -x -m -C "$copy" || { echo "version.sh: an earlier program needs the history of this repository" >&2; exit 1; }
     is=$(sed -n 's/^version = "\(.*\)"/\1/p' "$copy/Cargo.toml" | head -1)
     ;;
   *) echo "$usage" >&2; exit 2 ;;

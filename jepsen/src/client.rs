@@ -1,8 +1,10 @@
 //! A gRPC client for the workloads that classifies each call as successful, definitely rejected, or of unknown outcome.
 
 use crate::cluster::Cluster;
+use crate::cluster::POD_PORT;
 use crate::history::{Answer, Value};
 use crate::hosts::Host;
+use crate::hosts::pod_address;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{
     CreateRequest, DeleteRequest, GetRequest, Input, IntOrString, Kind, ListRequest, Object, ObjectKey, ObjectMeta,

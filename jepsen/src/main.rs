@@ -2,13 +2,14 @@
 //!
 //! Exit codes: 0 if all checks passed, 1 if a guarantee was violated, 2 if the result is inconclusive.
 
-use crate::random::Random;
-use crate::report::{Outcome, Report};
-use crate::run::run;
-use crate::scenario::Plan;
-use crate::scenario::{ALL, Scenario, named};
 use anyhow::{Context as _, ensure};
 use clap::{Parser, Subcommand};
+use fairlead_jepsen::random::Random;
+use fairlead_jepsen::report::{Outcome, Report};
+use fairlead_jepsen::run::run;
+use fairlead_jepsen::scenario::Plan;
+use fairlead_jepsen::scenario::{ALL, Scenario, named};
+use fairlead_jepsen::{cluster, disk, hosts, mutants};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 

@@ -6,19 +6,19 @@
 
 use crate::checker;
 use crate::cluster::{Cluster, lock};
-use crate::history::{Anomaly, Answer, Operation, Verdict};
+use crate::history::{Anomaly, Verdict};
 use crate::hosts::{Host, Hosts};
 use crate::nemesis::{self, Class, Happened, Planned, Schedule};
 use crate::random::Random;
 use crate::report::{Outcome, Report};
-use crate::scenario::Scenario;
+use crate::scenario::Plan;
 use crate::setup::{AGENTS, set_up};
 use crate::validate;
 use crate::workload::{self, Actor, Stage, dataplane, lists, names, registers, set};
 use anyhow::{Context as _, ensure};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -366,6 +366,7 @@ mod tests {
     use super::*;
     use crate::nemesis::Kind;
     use crate::scenario::named;
+    use std::path::PathBuf;
 
     #[test]
     fn fault_class_is_missing_until_injected() {

@@ -1,6 +1,8 @@
 //! Scenarios: named sets of faults, with the cluster size and features that they need.
 
 use crate::nemesis::Kind;
+use crate::nemesis::Schedule;
+use std::path::PathBuf;
 
 /// The faults and the cluster setup of a run.
 #[derive(Clone, Copy, Debug)]

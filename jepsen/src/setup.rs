@@ -1,9 +1,10 @@
 //! Creates the initial state of a run: servers, objects, agents, pods and programmed data planes.
 
+use crate::client::pod_manifest;
 use crate::client::{Client, service};
 use crate::cluster::{Cluster, POD_PORT, lock};
 use crate::history::{Call, Operation};
-use crate::hosts::{Host, pod_address};
+use crate::hosts::Host;
 use crate::nemesis::{disk, process};
 use crate::scenario::Plan;
 use crate::workload::{NAMESPACES, Stage, dataplane, lease, lists, registers};

@@ -150,7 +150,8 @@ fn refused(server: &str, status: &tonic::Status) -> EnrollError {
 }
 
 /// Returns the message of the innermost source of `error`, which is usually the actionable one.
-fn causes(error: &dyn std::error::Error) -> String {
+#[must_use]
+pub fn causes(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
         innermost = source;

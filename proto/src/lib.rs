@@ -16,6 +16,7 @@ pub mod model;
 pub mod mutant;
 #[cfg(feature = "rpc")]
 pub mod simulation;
+#[cfg(feature = "rpc")]
 pub mod tasks;
 #[cfg(feature = "rpc")]
 pub mod tls;

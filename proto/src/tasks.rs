@@ -1,40 +1,44 @@
-//! Long-lived tasks: each has a name, each runs until cancelled; one that ends unasked stops the process.
+//! Supervises the long-lived tasks of a server or an agent. If one exits before shutdown, the process stops.
 
+use crate::simulation;
 use std::collections::HashMap;
-use std::future::Future;
+use std::convert::Infallible;
+use std::fmt::Display;
 use std::time::Duration;
+use tokio::runtime::Builder;
 use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// A task that ends without an error may have stood on something that failed, which another task says within this time.
-const SAID_WITHIN: Duration = Duration::from_millis(500);
+/// A task may exit without an error because something that it depends on has failed. This is how long to wait for the
+/// task that reports the cause.
+const ROOT_CAUSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A named set of long-lived tasks.
+/// A set of named tasks that run until they are cancelled.
 pub struct Tasks {
     set: JoinSet<Result<(), String>>,
     names: HashMap<Id, &'static str>,
     cancel: CancellationToken,
 }
 
-/// A task ended although nobody asked it to.
+/// A task exited before shutdown was requested.
 #[derive(Debug, thiserror::Error)]
 #[error("task {name} ended: {why}")]
 pub struct Ended {
     /// The task's name.
     pub name: &'static str,
-    /// What it said.
+    /// The task's error or panic message.
     pub why: String,
 }
 
 impl Tasks {
-    /// An empty set whose tasks end with `cancel`.
+    /// Creates an empty set. Its tasks must exit when `cancel` is cancelled.
     #[must_use]
     pub fn new(cancel: CancellationToken) -> Self {
         Self { set: JoinSet::new(), names: HashMap::new(), cancel }
     }
 
-    /// Starts a task.
-    pub fn spawn<E: std::fmt::Display>(
+    /// Spawns a task that can fail.
+    pub fn spawn<E: Display>(
         &mut self,
         name: &'static str,
         task: impl Future<Output = Result<(), E>> + Send + 'static,
@@ -43,53 +47,60 @@ impl Tasks {
         self.names.insert(handle.id(), name);
     }
 
-    /// Starts a task that can't fail.
-    pub fn spawn_quiet(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a task that returns no error.
+    pub fn spawn_infallible(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn(name, async move {
             task.await;
-            Ok::<(), String>(())
+            Ok::<(), Infallible>(())
         });
     }
 
-    /// Runs until cancelled or until a task ends unasked; then cancels the others.
-    ///
-    /// # Errors
-    /// The task that ended unasked.
-    pub async fn until_end(&mut self) -> Result<(), Ended> {
-        tokio::select! {
-            () = self.cancel.cancelled() => Ok(()),
-            Some(ended) = self.set.join_next_with_id() => {
-                if self.cancel.is_cancelled() {
-                    return Ok(());
-                }
-                let mut ended = ended;
-                let late = tokio::time::sleep(SAID_WITHIN);
-                tokio::pin!(late);
-                while matches!(ended, Ok((_, Ok(())))) {
-                    tokio::select! {
-                        () = &mut late => break,
-                        Some(next) = self.set.join_next_with_id() => if !matches!(next, Ok((_, Ok(())))) {
-                            ended = next;
-                        },
-                    }
-                }
-                self.cancel.cancel();
-                let (id, why) = match ended {
-                    Ok((id, Ok(()))) => (id, "without an error".to_owned()),
-                    Ok((id, Err(error))) => (id, error),
-                    Err(error) => (error.id(), error.to_string()),
-                };
-                Err(Ended { name: self.names.get(&id).copied().unwrap_or("?"), why })
-            }
+    /// Spawns a task on its own thread and runtime, so that it can block without delaying other tasks.
+    pub fn spawn_on_thread(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        if simulation::is_on() {
+            return self.spawn_infallible(name, task);
         }
+        let run = move || Builder::new_current_thread().enable_time().build().map(|runtime| runtime.block_on(task));
+        self.spawn(name, async move { tokio::task::spawn_blocking(run).await? });
     }
 
-    /// Waits for every task to end after cancellation, at most `limit`; what is left is aborted.
+    /// Waits until the set is cancelled or a task exits. In the latter case, cancels the other tasks.
+    ///
+    /// # Errors
+    /// Returns the task that exited before shutdown was requested.
+    pub async fn wait(&mut self) -> Result<(), Ended> {
+        let mut exit = tokio::select! {
+            () = self.cancel.cancelled() => return Ok(()),
+            Some(exit) = self.set.join_next_with_id() => exit,
+        };
+        if self.cancel.is_cancelled() {
+            return Ok(());
+        }
+        let deadline = tokio::time::sleep(ROOT_CAUSE_TIMEOUT);
+        tokio::pin!(deadline);
+        while matches!(exit, Ok((_, Ok(())))) {
+            tokio::select! {
+                () = &mut deadline => break,
+                Some(next) = self.set.join_next_with_id() => if !matches!(next, Ok((_, Ok(())))) {
+                    exit = next;
+                },
+            }
+        }
+        self.cancel.cancel();
+        let (id, why) = match exit {
+            Ok((id, Ok(()))) => (id, "without an error".to_owned()),
+            Ok((id, Err(error))) => (id, error),
+            Err(error) => (error.id(), error.to_string()),
+        };
+        Err(Ended { name: self.names.get(&id).copied().unwrap_or("?"), why })
+    }
+
+    /// Cancels all tasks, waits up to `limit` for them to exit, and aborts the rest.
     pub async fn drain(mut self, limit: Duration) {
         self.cancel.cancel();
         let all = async { while self.set.join_next().await.is_some() {} };
         if tokio::time::timeout(limit, all).await.is_err() {
-            tracing::warn!("some tasks did not end in time and are aborted");
+            tracing::warn!("aborting tasks that did not stop in time");
         }
     }
 }
@@ -99,17 +110,25 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_failed_is_named_and_not_what_ended_with_it() {
+    async fn reports_failed_task_instead_of_its_dependents() {
         let mut tasks = Tasks::new(CancellationToken::new());
-        tasks.spawn_quiet("reader", async {});
+        tasks.spawn_infallible("reader", async {});
         tasks.spawn("storage", async {
-            tokio::time::sleep(SAID_WITHIN / 2).await;
+            tokio::time::sleep(ROOT_CAUSE_TIMEOUT / 2).await;
             Err("the disk is gone")
         });
-        tasks.spawn_quiet("other", std::future::pending());
-        assert_eq!(tasks.until_end().await.unwrap_err().to_string(), "task storage ended: the disk is gone");
+        tasks.spawn_infallible("other", std::future::pending());
+        assert_eq!(tasks.wait().await.unwrap_err().to_string(), "task storage ended: the disk is gone");
         let mut tasks = Tasks::new(CancellationToken::new());
-        tasks.spawn_quiet("reader", async {});
-        assert_eq!(tasks.until_end().await.unwrap_err().to_string(), "task reader ended: without an error");
+        tasks.spawn_infallible("reader", async {});
+        assert_eq!(tasks.wait().await.unwrap_err().to_string(), "task reader ended: without an error");
+    }
+
+    #[tokio::test]
+    async fn reports_panic_of_task_on_its_own_thread() {
+        let mut tasks = Tasks::new(CancellationToken::new());
+        tasks.spawn_on_thread("reconcile", async { panic!("broken") });
+        let error = tasks.wait().await.unwrap_err();
+        assert!(error.name == "reconcile" && error.why.contains("panicked"), "{error}");
     }
 }

@@ -1,14 +1,17 @@
 //! Cluster-wide node status. Each server reports the progress of its connected nodes to the leader, and any member can
 //! query the leader for the combined result.
 
+use crate::machine::MACHINE_VERSION;
 use crate::raft::{Consensus, PeerApi};
 use crate::runtime::alarms::Alarms;
+use crate::runtime::time::now_ms;
 use crate::sync::node_progress::Board;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
     ReportNodesResponse,
 };
+use fairlead_proto::v1::{DataplaneQuery, NodeDataplane};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, NodeProgress};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

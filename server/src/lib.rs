@@ -1,12 +1,14 @@
-//! A Fairlead server: consensus, state, and the faces that read and change it.
+//! A Fairlead server: consensus, storage, and the gRPC, REST and DNS APIs.
 //!
-//! The cluster is a value (`machine`); every change to it is one pure function; everything else proposes a change or
-//! renders the value.
+//! The cluster state is a value, and one pure function in [`machine`] changes it. Everything else either proposes a
+//! change or renders a snapshot of that value. docs/architecture.md shows which module may import which.
 
 pub mod api;
 pub mod cluster;
+mod compat;
 pub mod config;
 pub mod controller;
+pub mod dns;
 mod error;
 pub mod http;
 pub mod kube;
@@ -14,13 +16,13 @@ pub mod maintenance;
 pub mod metrics;
 pub mod pki;
 pub mod raft;
-pub mod storage;
-pub mod sync;
-
 mod run;
 pub mod runtime;
+pub mod storage;
+pub mod sync;
 pub mod transport;
 
 pub use config::{Config, TlsConfig};
 pub use error::ServerError;
+pub use fairlead_server_machine as machine;
 pub use run::run;

@@ -17,20 +17,22 @@ use crate::api::maintenance::{self, MaintenanceService};
 use crate::api::members::MembersService;
 use crate::api::objects::ObjectsService;
 use crate::api::workloads::WorkloadsService;
+use crate::cluster::Addresses;
 use crate::cluster::own_status;
 use crate::cluster::{Nodes, PeerFace};
 use crate::config::Config;
 use crate::config::advertise;
 use crate::controller::overlaps::{self, StartupGate};
 use crate::controller::{apiservers, consistency_check, events, lease, version};
+use crate::dns::zone_source;
 use crate::error::ServerError;
 use crate::http::prometheus_sd::{self, Discovery};
 use crate::http::{self, Limits};
 use crate::kube::Kube;
 use crate::machine::MACHINE_VERSION;
-use crate::maintenance;
 use crate::maintenance::certificates::{Keeper, PkiConfig, PkiError};
 use crate::maintenance::quota::Space;
+use crate::maintenance::{backups, quota};
 use crate::metrics;
 use crate::pki::Purpose;
 use crate::raft::proposer::Writer;
@@ -53,6 +55,7 @@ use fairlead_proto::v1::{
     maintenance_server::MaintenanceServer, members_server::MembersServer, objects_server::ObjectsServer,
     workloads_server::WorkloadsServer,
 };
+use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -114,7 +117,7 @@ async fn serve(
     let nodes = Arc::new(nodes);
     secured.audit.iter().for_each(|audit| audit.alarm(&config.name, nodes.own.clone()));
     face.complete(nodes.clone(), sessions.clone());
-    tasks.spawn_quiet("report", nodes.clone().report(serving.clone()));
+    tasks.spawn_infallible("report", nodes.clone().report(serving.clone()));
     lead(&mut tasks, (&consensus, &writer, &nodes), &serving);
     tasks.spawn("storage", failure(consensus.clone(), serving.clone()));
     let objects = ObjectsService::new(consensus.clone(), writer.clone(), serving.clone());
@@ -140,18 +143,18 @@ async fn serve(
     let routes = grpc_routes((objects, access, members, maintenance), &consensus, (&nodes, &sessions)).await?;
     let routes = Tracer { begins: true }.layer(Guard::new(consensus.clone(), secured.audit.clone()).layer(routes));
     let clients = connections(listeners.grpc, secured.security());
-    tasks.spawn_quiet("grpc", grpc::serve(clients, (routes, grpc::Limits::CLIENTS), serving.clone()));
+    tasks.spawn_infallible("grpc", grpc::serve(clients, (routes, grpc::Limits::CLIENTS), serving.clone()));
     let https = secured.http(listeners.https, config.listen_https)?;
     tasks.spawn("https", http::serve(https, api, serving.clone()));
     let metrics = scraped((&config, &secured), &consensus, &nodes);
     let listener = secured.http(listeners.metrics, config.listen_metrics)?;
     tasks.spawn("metrics", http::serve(listener, (metrics, Limits::SCRAPED), serving.clone()));
     if let Some(keeper) = &secured.keeper {
-        tasks.spawn_quiet("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
+        tasks.spawn_infallible("certificates", keeper.clone().run(consensus.clone(), writer.clone(), serving.clone()));
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
     let _ = started.map(|started| started.send(consensus.clone()));
-    let ended = tasks.until_end().await;
+    let ended = tasks.wait().await;
     tracing::info!("shutting down");
     serving.cancel();
     tasks.drain(if ended.is_ok() { DRAIN } else { DRAIN_FAILED }).await;
@@ -169,10 +172,10 @@ fn streams(
     let (stamp_to, stamped) = watch::channel(None);
     let mut sessions = Sessions::new(consensus.clone(), writer.clone(), stamped, serving.clone());
     let kept = newest::keep(consensus.subscribe(), stamp_to, sessions.wanted.clone(), serving.clone());
-    tasks.spawn_quiet("stamp", kept);
+    tasks.spawn_infallible("stamp", kept);
     sessions.server.clone_from(&config.name);
     sessions.cluster_domain.clone_from(&config.cluster_domain);
-    tasks.spawn_quiet("reach", quorum_check::watch(consensus.clone(), sessions.lost.clone(), serving.clone()));
+    tasks.spawn_infallible("reach", quorum_check::watch(consensus.clone(), sessions.lost.clone(), serving.clone()));
     Arc::new(sessions)
 }
 
@@ -183,13 +186,13 @@ fn lead(
     serving: &CancellationToken,
 ) {
     let watched = (nodes.cluster.clone(), nodes.alarms.clone());
-    tasks.spawn_quiet("lease", lease::run(consensus.clone(), writer.clone(), watched, serving.clone()));
-    tasks.spawn_quiet("audit", consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
-    tasks.spawn_quiet("version", version::run(consensus.clone(), serving.clone()));
-    tasks.spawn_quiet("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
+    tasks.spawn_infallible("lease", lease::run(consensus.clone(), writer.clone(), watched, serving.clone()));
+    tasks.spawn_infallible("audit", consistency_check::run(consensus.clone(), nodes.alarms.clone(), serving.clone()));
+    tasks.spawn_infallible("version", version::run(consensus.clone(), serving.clone()));
+    tasks.spawn_infallible("events", events::run(consensus.clone(), writer.clone(), serving.clone()));
     let (status_consensus, status_nodes) = (consensus.clone(), nodes.clone());
     let own = move || own_status(&status_consensus, &status_nodes);
-    tasks.spawn_quiet("apiservers", apiservers::run(consensus.clone(), writer.clone(), own, serving.clone()));
+    tasks.spawn_infallible("apiservers", apiservers::run(consensus.clone(), writer.clone(), own, serving.clone()));
 }
 
 /// Returns the router and limits of the HTTPS port: the Kubernetes REST API and the health endpoints.
@@ -229,10 +232,10 @@ fn spawn_upkeep(
 ) -> Space {
     let space = Space::default();
     let told = (space.clone(), nodes.own.clone());
-    tasks.spawn_quiet("space", maintenance::space::run(consensus.clone(), config.limits, told, serving.clone()));
+    tasks.spawn_infallible("space", quota::run(consensus.clone(), config.limits, told, serving.clone()));
     if let Some(schedule) = config.backups.clone() {
-        let kept = maintenance::backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
-        tasks.spawn_quiet("backups", kept);
+        let kept = backups::run(consensus.clone(), schedule, nodes.own.clone(), serving.clone());
+        tasks.spawn_infallible("backups", kept);
     }
     space
 }
@@ -246,7 +249,7 @@ fn spawn_overlaps(
 ) -> StartupGate {
     let Some(find) = config.find_overlaps else { return StartupGate::default() };
     let gate = StartupGate::closed();
-    tasks.spawn_quiet("overlaps", overlaps::run(consensus.clone(), find, gate.clone(), serving.clone()));
+    tasks.spawn_infallible("overlaps", overlaps::run(consensus.clone(), find, gate.clone(), serving.clone()));
     gate
 }
 
@@ -367,8 +370,8 @@ impl Listeners {
     }
 
     /// Returns the addresses to advertise for these listeners.
-    fn addresses(&self, config: &Config, grpc_address: &str) -> advertise::Addresses {
-        advertise::Addresses {
+    fn addresses(&self, config: &Config, grpc_address: &str) -> Addresses {
+        Addresses {
             https: advertise::https_address(config, grpc_address).unwrap_or_default(),
             metrics: advertise::reachable(self.metrics.local_addr().unwrap_or(config.listen_metrics), grpc_address),
             dns: advertise::reachable(config.listen_dns, grpc_address),
@@ -459,24 +462,23 @@ fn serve_dns(
     tasks: &mut Tasks,
     config: &Config,
     serving: &CancellationToken,
-) -> Result<Arc<OnceLock<Consensus>>, fairlead_server_dns::DnsError> {
+) -> Result<Arc<OnceLock<Consensus>>, dns::DnsError> {
     let consensus: Arc<OnceLock<Consensus>> = Arc::default();
     let (own, newest) = (consensus.clone(), consensus.clone());
-    let read: fairlead_server_dns::ReadFn = Arc::new(move || {
+    let read: dns::ReadFn = Arc::new(move || {
         let consensus = own.get().cloned();
         Box::pin(async move {
-            let consensus =
-                consensus.ok_or_else(|| fairlead_server_dns::ReadFailed("this member has no state yet".to_owned()))?;
-            consensus.read().await.map_err(|error| fairlead_server_dns::ReadFailed(error.to_string()))
+            let consensus = consensus.ok_or_else(|| dns::ReadFailed("this member has no state yet".to_owned()))?;
+            consensus.read().await.map(zone_source).map_err(|error| dns::ReadFailed(error.to_string()))
         })
     });
-    let local: fairlead_server_dns::LocalFn = Arc::new(move || newest.get().map(Consensus::local));
-    let config = fairlead_server_dns::Config {
+    let local: dns::LocalFn = Arc::new(move || newest.get().map(Consensus::local).map(zone_source));
+    let config = dns::Config {
         listen: config.listen_dns,
         zone: config.cluster_domain.clone(),
         stale: config.dns_stale,
         ..dns::Config::default()
     };
-    tasks.spawn("dns", fairlead_server_dns::Server::open(&config, read, local)?.serve(serving.clone()));
+    tasks.spawn("dns", dns::Server::open(&config, read, local)?.serve(serving.clone()));
     Ok(consensus)
 }

@@ -77,5 +77,5 @@ impl TransitGuard {
     }
 }
 
-/// Name of the chain.
+/// Name of the iptables chain that accepts Service traffic past the host's firewall.
 pub const ACCEPT_CHAIN: &str = "FAIRLEAD-ACCEPT";

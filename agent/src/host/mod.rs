@@ -22,12 +22,10 @@ mod watch;
 
 pub use controller::{HostController, Invalidated};
 
-use crate::Config;
-use crate::error::AgentError;
+use crate::error::{AgentError, blocking};
 use crate::kernel::KernelError;
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
 use crate::plan::published::PublishedPort;
-use crate::run::modes;
 use conditions::Reporter;
 use controller::{Inputs, Outputs};
 use fairlead_proto::model::workload::Source;
@@ -50,14 +48,16 @@ pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
 /// The agent's settings that concern the host.
 #[derive(Clone, Debug)]
 pub struct Options {
-    namespace: Option<PathBuf>,
-    state_dir: PathBuf,
-    chain_prefix: String,
-    manage_firewall: bool,
-    manage_network: bool,
-    is_ipvs: bool,
-    follows_node_ip: bool,
-    other_node_ip: Option<IpAddr>,
+    pub(crate) namespace: Option<PathBuf>,
+    pub(crate) state_dir: PathBuf,
+    pub(crate) chain_prefix: String,
+    pub(crate) manage_firewall: bool,
+    pub(crate) manage_network: bool,
+    pub(crate) is_ipvs: bool,
+    /// IPVS mode enables forwarding for a pod network, which has to be routed in any case.
+    pub(crate) routes_pods: bool,
+    pub(crate) follows_node_ip: bool,
+    pub(crate) other_node_ip: Option<IpAddr>,
 }
 
 /// The handles through which the agent's other tasks interact with host management.
@@ -85,25 +85,14 @@ impl Host {
     /// # Errors
     /// The host's network cannot be read.
     pub async fn start(
-        config: &Config,
-        is_ipvs: bool,
+        options: Options,
+        servers: &[String],
         node_ip: IpAddr,
         (tasks, cancel): (&mut Tasks, &CancellationToken),
     ) -> Result<Self, AgentError> {
-        let options = Options {
-            namespace: config.netns.clone(),
-            state_dir: config.state_dir.clone(),
-            chain_prefix: config.chain_prefix.clone(),
-            manage_firewall: config.manage_firewall,
-            manage_network: config.manage_network,
-            is_ipvs,
-            follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
-            other_node_ip: config.other_node_ip,
-        };
-        // IPVS mode enables forwarding for a pod network, which has to be routed in any case.
-        let routes_pods = is_ipvs && !(config.pod_cidrs.is_empty() && config.cluster_cidrs.is_empty());
-        let (namespace, enables_forwarding) = (options.namespace.clone(), routes_pods && options.manage_network);
-        let network = modes::blocking(move || {
+        let (namespace, enables_forwarding) =
+            (options.namespace.clone(), options.routes_pods && options.manage_network);
+        let network = blocking(move || {
             let started = in_namespace(namespace.as_deref(), || {
                 if enables_forwarding && let Err(error) = sysctl::write("ipv4/ip_forward", 1) {
                     tracing::warn!(%error, "cannot enable forwarding for the pod network");
@@ -112,7 +101,7 @@ impl Host {
             });
             Ok(started?.map_err(|source| failed("reading addresses and routes", source))?)
         });
-        let (network, names) = (network.await?, ServerNames::resolve(&config.servers).await);
+        let (network, names) = (network.await?, ServerNames::resolve(servers).await);
         let record = Record::load(&options.state_dir);
         let saved = |source: Source| Some((source, record.published.get(source.name())?.clone()));
         let published = channel::Sender::new(Source::ALL.into_iter().filter_map(saved).collect());
@@ -127,8 +116,8 @@ impl Host {
         let outputs =
             Outputs { node_ip: channel::Sender::new(node_ip), reporter, firewall: channel::Sender::default() };
         let firewall = Firewall::open(options.clone(), outputs.reporter.clone(), discovered).await;
-        tasks.spawn("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
-        tasks.spawn("server names", names.run(cancel.clone()));
+        tasks.spawn_infallible("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
+        tasks.spawn_infallible("server names", names.run(cancel.clone()));
         let (node_ip, report) = (outputs.node_ip.subscribe(), outputs.reporter.subscribe());
         Ok(Self { controller: Some(HostController::new(options, inputs, outputs, record)), node_ip, report, published })
     }

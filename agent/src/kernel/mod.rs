@@ -10,8 +10,8 @@ pub mod ipvs_model;
 pub mod linux;
 pub mod model;
 pub mod network;
-mod prefix_history;
-mod time_budget;
+pub(crate) mod prefix_history;
+pub(crate) mod time_budget;
 
 use crate::plan::Plane;
 use std::time::Duration;

@@ -161,7 +161,7 @@ pub fn parse_resolvers(text: &str) -> Vec<IpAddr> {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     /// A host from pairs of interface name and address; interfaces are numbered from 1 and get their connected routes.

@@ -26,6 +26,7 @@ use crate::plan::{Desired, Family, NodeFacts, Plane, Step, Style, compile};
 use crate::reconcile::consistent_read::{Ask, Witnesses};
 use crate::reconcile::drift_check::{AUDIT_SHARE, Audit};
 use crate::reconcile::drift_reports::Drifts;
+use crate::reconcile::status::Progress;
 use crate::reconcile::status::Standing;
 use crate::view::shared::{ClusterFacts, Shared};
 use fairlead_proto::view::{NodeView, Touched};

@@ -1,16 +1,19 @@
 //! Starts the agent's tasks and connects them, and removes what an agent installed.
 
-mod modes;
+pub mod modes;
 
+use crate::config::{Config, Mode};
 use crate::diagnostics::inspect::Inspector;
 use crate::diagnostics::queries::Dataplane;
+use crate::error::{AgentError, blocking};
 use crate::health::HealthChecks;
 use crate::host::{Host, PublishedBySource};
+use crate::kernel::Kernel;
+use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
 use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::Former;
-use crate::kernel::{Kernel, KernelError};
-use crate::plan::{HostFacts, InvalidPrefix, IptablesPlane, IpvsPlane, Names, NftablesPlane, NodeFacts, Plane};
+use crate::plan::{HostFacts, IptablesPlane, IpvsPlane, Names, NftablesPlane, NodeFacts, Plane};
 use crate::probe::Probes;
 use crate::reconcile::Reconcile;
 use crate::reconcile::consistent_read::Reader;
@@ -19,13 +22,15 @@ use crate::reconcile::status::Progress;
 use crate::sync::certificate::Certificate;
 use crate::sync::{Greeting, Sync};
 use crate::view::shared::{ClusterFacts, Shared};
-use crate::view::store::{Loaded, StateError, Store};
+use crate::view::store;
+use crate::view::store::{Loaded, Store};
 use crate::workload::hold::{self, Holds};
 use crate::workload::report::Report;
 use crate::workload::systemd::Bus;
 use crate::workload::{Links, Told, Workloads};
+use crate::{host, sync};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::tasks::{Ended, Tasks};
+use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Hello;
 use fairlead_proto::view::NodeView;
 use futures::future::BoxFuture;
@@ -90,13 +95,13 @@ async fn start(config: Config, cancel: CancellationToken) -> Result<(), AgentErr
                 host::record_ipvs_sysctls(namespace.as_deref(), &state_dir);
                 Ok(prepared.prepare()?)
             };
-            modes::blocking(prepare).await?;
+            blocking(prepare).await?;
             start.serve::<IpvsPlane>(kernel).await
         }
         _ => {
             let kernel = Arc::new(Iptables::new(names.clone()).in_namespace(namespace));
             let (checked, had_view) = (kernel.clone(), start.loaded.view.revision > 0);
-            modes::blocking(move || modes::check_owner(checked.as_ref(), &names, had_view)).await?;
+            blocking(move || modes::check_owner(checked.as_ref(), &names, had_view)).await?;
             start.serve::<IptablesPlane>(kernel).await
         }
     }
@@ -146,7 +151,10 @@ impl Start {
         let mut tasks = Tasks::new(cancel.clone());
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
-            _ => Host::start(&config, mode == "ipvs", node_ip, (&mut tasks, &cancel)).await?,
+            _ => {
+                Host::start(host_options(&config, mode == "ipvs"), &config.servers, node_ip, (&mut tasks, &cancel))
+                    .await?
+            }
         };
         let sync = Sync::new((greeting, certificate.clone()), shared.clone(), dataplane, kept).tells(standing.clone());
         let sync = sync.with_host(host.node_ip.clone(), host.report);
@@ -155,17 +163,17 @@ impl Start {
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
         let probes = Probes::new(shared.clone(), sync.book(), node_ip, (told, bus)).following(host.node_ip);
         let reconcile = Reconcile::new(shared, kernel, facts, progress).watched(asked, drifts).tells(standing);
-        tasks.spawn_apart("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
-        tasks.spawn("sync", sync.run(cancel.clone()));
-        tasks.spawn("certificate", certificate.run(cancel.clone()));
-        tasks.spawn("probe", probes.run(namespace.clone(), cancel.clone()));
+        tasks.spawn_on_thread("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
+        tasks.spawn_infallible("sync", sync.run(cancel.clone()));
+        tasks.spawn_infallible("certificate", certificate.run(cancel.clone()));
+        tasks.spawn_infallible("probe", probes.run(namespace.clone(), cancel.clone()));
         let checks = HealthChecks::new(health_view, node_name, served.clone(), namespace.clone());
-        tasks.spawn("health", checks.run(cancel.clone()));
-        tasks.spawn("switch", modes::sweep_others(mode, (namespace, names, former), served, cancel.clone()));
+        tasks.spawn_infallible("health", checks.run(cancel.clone()));
+        tasks.spawn_infallible("switch", modes::sweep_others(mode, (namespace, names, former), served, cancel.clone()));
         if let Some(opened) = &config.opened {
             opened.notify_one();
         }
-        let ended = tasks.until_end().await;
+        let ended = tasks.wait().await;
         tasks.drain(DRAIN).await;
         Ok(ended?)
     }
@@ -186,7 +194,7 @@ fn look_for_workloads(
     let (channel, connected) = watch::channel(None);
     let report: Arc<Report> = Arc::default();
     let holds = Holds { told: told.clone(), shared: shared.clone(), channel: connected.clone() };
-    tasks.spawn("hold", hold::serve(config.state_dir.join(hold::SOCKET), holds, cancel.clone()));
+    tasks.spawn_infallible("hold", hold::serve(config.state_dir.join(hold::SOCKET), holds, cancel.clone()));
     let links = Links {
         node: config.node_name.clone(),
         shared: shared.clone(),
@@ -196,7 +204,7 @@ fn look_for_workloads(
         published,
     };
     let workloads = Workloads::new(settings, links).map_err(AgentError::Config)?;
-    tasks.spawn("workload", workloads.run(cancel.clone()));
+    tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
     Ok((sync.sharing(report, channel), told))
 }
 
@@ -208,15 +216,15 @@ fn look_for_workloads(
 /// agent is using `state_dir`, or another [`AgentError`] if the removal fails.
 pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentError> {
     let names = Names::new(chain_prefix)?;
-    if !privilege::may_program() {
+    if !capabilities::may_program() {
         return Err(AgentError::Unprivileged("cleanup"));
     }
-    if state::is_in_use(state_dir) {
+    if store::is_in_use(state_dir) {
         return Err(AgentError::Running);
     }
     let former = Former::read(state_dir, &names).names;
     let state_dir = state_dir.to_owned();
-    modes::blocking(move || {
+    blocking(move || {
         host::clean(&state_dir)?;
         modes::clean_all(None, &names, &former)
     })
@@ -307,6 +315,20 @@ fn greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
         ..Hello::default()
     };
     Greeting { hello, servers: config.servers.clone() }
+}
+
+fn host_options(config: &Config, is_ipvs: bool) -> host::Options {
+    host::Options {
+        namespace: config.netns.clone(),
+        state_dir: config.state_dir.clone(),
+        chain_prefix: config.chain_prefix.clone(),
+        manage_firewall: config.manage_firewall,
+        manage_network: config.manage_network,
+        is_ipvs,
+        routes_pods: is_ipvs && !(config.pod_cidrs.is_empty() && config.cluster_cidrs.is_empty()),
+        follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
+        other_node_ip: config.other_node_ip,
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use crate::config::Mode;
 use crate::error::AgentError;
+use crate::error::blocking;
 use crate::kernel::capabilities::may_program;
 use crate::kernel::linux::{Connection, Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::Former;
@@ -10,7 +11,6 @@ use crate::plan::iptables::observed::Owner;
 use crate::plan::iptables::{self, Op, Table};
 use crate::plan::{IptablesPlane, Names, nftables};
 use crate::reconcile::status::Progress;
-use fairlead_proto::simulation::aside;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -84,7 +84,7 @@ struct Rig {
     net: Net,
     stream: Stream,
     cancel: CancellationToken,
-    task: tokio::task::JoinHandle<Result<(), fairlead_agent::error::AgentError>>,
+    task: tokio::task::JoinHandle<Result<(), fairlead_agent::AgentError>>,
     _state: tempfile::TempDir,
 }
 

@@ -4,6 +4,7 @@
 //!
 //! Invariant: an unknown outcome is always reported as unknown, with exit code 3.
 
+pub use fairlead_proto::enroll::causes;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
 use std::collections::BTreeSet;
@@ -190,16 +191,6 @@ pub fn words(status: &Status) -> String {
         None if status.message().is_empty() => status.code().to_string(),
         None => status.message().to_owned(),
     }
-}
-
-/// Returns the message of the innermost source of `error`, which is usually the actionable one.
-#[must_use]
-pub fn causes(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use crate::client::failure::Failure;
 use crate::client::files::Files;
 use crate::client::kinds::Resource;
 use crate::client::output::{Shown, pairs, text};
-use crate::client::table::rows::{Beside, Count};
+use crate::client::table::rows::{EndpointCount, TableContext};
 use crate::client::targets::Targets;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
@@ -194,8 +194,8 @@ impl Session {
     ///
     /// # Errors
     /// Fails if the Endpoints cannot be listed.
-    pub async fn beside(&self, objects: &[Shown], wide: bool) -> Result<Beside, Failure> {
-        let mut beside = Beside::default();
+    pub async fn beside(&self, objects: &[Shown], wide: bool) -> Result<TableContext, Failure> {
+        let mut beside = TableContext::default();
         let services = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
         let nodes = objects.iter().any(|object| {
             object.resource.kind == Kind::Node
@@ -212,7 +212,7 @@ impl Session {
                 let Some(record) = object.as_endpoints() else { continue };
                 let metadata = object.metadata();
                 let ready = record.endpoints.iter().filter(|endpoint| endpoint.ready).count();
-                let count = Count { ready, total: record.endpoints.len(), revision: metadata.revision };
+                let count = EndpointCount { ready, total: record.endpoints.len(), revision: metadata.revision };
                 beside.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
             }
         }

@@ -1,169 +1,120 @@
-//! The resource types that the command line knows, by every name that kubectl takes for them.
+//! The CLI's resource types: the stored kinds of [`fairlead_proto::model::kinds`], found by any name that kubectl accepts.
 //!
-//! Most EndpointSlices are renderings of Endpoints, beside those that were written by hand. Events are renderings of the event
-//! window: they can be read only.
+//! Most EndpointSlices are rendered from Endpoints; users can also create their own. Events are rendered from the
+//! history and are read-only.
 
 use crate::client::failure::Failure;
+use fairlead_proto::model::kinds::KindInfo;
 use fairlead_proto::v1::Kind;
+use std::ops::Deref;
+use std::sync::LazyLock;
 
-/// A resource type.
+/// A resource type. Dereferences to its [`KindInfo`].
 #[derive(Debug, PartialEq, Eq)]
 pub struct Resource {
-    /// Lower-case plural: `services`.
-    pub plural: &'static str,
-    /// Lower-case singular: `service`.
-    pub singular: &'static str,
-    /// Kubernetes' short name.
-    pub short: &'static str,
-    /// API group; empty for the core.
-    pub group: &'static str,
-    /// Kubernetes' kind.
-    pub title: &'static str,
-    /// The stored kind that it is, or is rendered from.
+    /// The stored kind.
     pub kind: Kind,
-    /// In `get all`, as in Kubernetes.
-    pub in_all: bool,
 }
 
-/// Namespaces.
-pub static NAMESPACES: Resource = Resource {
-    plural: "namespaces",
-    singular: "namespace",
-    short: "ns",
-    group: "",
-    title: "Namespace",
-    kind: Kind::Namespace,
-    in_all: false,
-};
-/// Nodes.
-pub static NODES: Resource = Resource {
-    plural: "nodes",
-    singular: "node",
-    short: "no",
-    group: "",
-    title: "Node",
-    kind: Kind::Node,
-    in_all: false,
-};
-/// Pods.
-pub static PODS: Resource =
-    Resource { plural: "pods", singular: "pod", short: "po", group: "", title: "Pod", kind: Kind::Pod, in_all: true };
-/// Services.
-pub static SERVICES: Resource = Resource {
-    plural: "services",
-    singular: "service",
-    short: "svc",
-    group: "",
-    title: "Service",
-    kind: Kind::Service,
-    in_all: true,
-};
-/// Endpoints, as v1 Endpoints.
-pub static ENDPOINTS: Resource = Resource {
-    plural: "endpoints",
-    singular: "endpoints",
-    short: "ep",
-    group: "",
-    title: "Endpoints",
-    kind: Kind::Endpoints,
-    in_all: false,
-};
-/// EndpointSlices: written by hand, and Endpoints as such.
-pub static SLICES: Resource = Resource {
-    plural: "endpointslices",
-    singular: "endpointslice",
-    short: "eps",
-    group: "discovery.k8s.io",
-    title: "EndpointSlice",
-    kind: Kind::EndpointSlice,
-    in_all: false,
-};
-/// Events: most are renderings of the event window.
-pub static EVENTS: Resource = Resource {
-    plural: "events",
-    singular: "event",
-    short: "ev",
-    group: "",
-    title: "Event",
-    kind: Kind::Event,
-    in_all: false,
-};
+#[cfg(test)]
+/// The Namespace resource type.
+pub static NAMESPACES: Resource = Resource { kind: Kind::Namespace };
+#[cfg(test)]
+/// The Node resource type.
+pub static NODES: Resource = Resource { kind: Kind::Node };
+/// The Pod resource type.
+pub static PODS: Resource = Resource { kind: Kind::Pod };
+/// The Service resource type.
+pub static SERVICES: Resource = Resource { kind: Kind::Service };
+/// The Endpoints resource type.
+pub static ENDPOINTS: Resource = Resource { kind: Kind::Endpoints };
+/// The EndpointSlice resource type.
+pub static SLICES: Resource = Resource { kind: Kind::EndpointSlice };
+/// The Event resource type.
+pub static EVENTS: Resource = Resource { kind: Kind::Event };
 
-/// Every resource type, in `api-resources`' order.
-pub static ALL: [&Resource; 7] = [&ENDPOINTS, &EVENTS, &NAMESPACES, &NODES, &PODS, &SERVICES, &SLICES];
+/// Every resource type, in the order of `api-resources`.
+pub static ALL: LazyLock<[Resource; Kind::ALL.len()]> = LazyLock::new(|| {
+    let mut resources = Kind::ALL.map(|kind| Resource { kind });
+    resources.sort_by_key(|resource| (resource.group, resource.plural));
+    resources
+});
+
+impl Deref for Resource {
+    type Target = KindInfo;
+
+    fn deref(&self) -> &KindInfo {
+        self.kind.info()
+    }
+}
 
 impl Resource {
-    /// The resource type of this name: plural, singular, short or kind, in any case, with or without its group.
+    /// Finds a resource type by its plural, singular, short or kind name, in any case, with or without its group.
     ///
     /// # Errors
-    /// kubectl's sentence for an unknown one.
+    /// Returns kubectl's message for an unknown name.
     pub fn parse(name: &str) -> Result<&'static Self, Failure> {
         let lower = name.to_lowercase();
-        let found = ALL.into_iter().find(|resource| {
+        let found = ALL.iter().find(|resource| {
             let bare = match resource.group {
-                "" => lower.strip_suffix(".v1").unwrap_or(&lower),
-                group => {
-                    let bare = lower.strip_suffix(group).and_then(|head| head.strip_suffix('.')).unwrap_or(&lower);
-                    bare.strip_suffix(".v1").unwrap_or(bare)
-                }
+                "" => &lower,
+                group => lower.strip_suffix(group).and_then(|head| head.strip_suffix('.')).unwrap_or(&lower),
             };
-            [resource.plural, resource.singular, resource.short].contains(&bare)
+            let bare = bare.strip_suffix(".v1").unwrap_or(bare);
+            !bare.is_empty() && [resource.plural, resource.singular, resource.short_name()].contains(&bare)
         });
         found.ok_or_else(|| Failure::local(format!("the server doesn't have a resource type {name:?}")))
     }
 
-    /// The resource type that stores a kind.
+    /// Returns the resource type of a stored kind.
     pub fn of(kind: Kind) -> &'static Self {
-        match kind {
-            Kind::Namespace => &NAMESPACES,
-            Kind::Node => &NODES,
-            Kind::Pod => &PODS,
-            Kind::Service => &SERVICES,
-            Kind::Endpoints => &ENDPOINTS,
-            Kind::EndpointSlice => &SLICES,
-            Kind::Event | Kind::Unspecified => &EVENTS,
-        }
+        ALL.iter().find(|resource| resource.kind == kind).unwrap_or(&EVENTS)
     }
 
-    /// `v1` or `discovery.k8s.io/v1`.
+    /// Returns the abbreviation. Kubernetes has none for EndpointSlices; the CLI accepts `eps`.
+    pub fn short_name(&self) -> &'static str {
+        if self.kind == Kind::EndpointSlice { "eps" } else { self.short_names.first().copied().unwrap_or_default() }
+    }
+
+    /// Returns the `apiVersion`, such as `v1` or `discovery.k8s.io/v1`.
     pub fn api_version(&self) -> String {
-        if self.group.is_empty() { "v1".to_owned() } else { format!("{}/v1", self.group) }
+        self.kind.api_version().to_owned()
     }
 
-    /// `service`, `endpointslice.discovery.k8s.io`: what stands before the slash of a name.
+    /// Returns the part of `TYPE/NAME` before the slash, such as `service` or `endpointslice.discovery.k8s.io`.
     pub fn prefix(&self) -> String {
-        if self.group.is_empty() { self.singular.to_owned() } else { format!("{}.{}", self.singular, self.group) }
+        self.kind.qualified(self.singular)
     }
 
-    /// True unless objects belong to the whole cluster.
+    /// Returns true if objects of this type belong to a namespace.
     pub fn is_namespaced(&self) -> bool {
         self.kind.is_namespaced()
     }
 
-    /// True if objects of it can be written.
+    /// Returns true if the CLI can write objects of this type.
     pub fn is_stored(&self) -> bool {
         self.kind != Kind::Event
     }
 
-    /// The resource type that more of it are rendered from.
+    /// Returns the resource type from which further objects of this type are rendered.
     pub fn rendered_from(&self) -> Option<&'static Self> {
         (self.kind == Kind::EndpointSlice).then_some(&ENDPOINTS)
     }
 
-    /// Verbs that it knows.
+    /// Returns the supported verbs, separated by commas.
     pub fn verbs(&self) -> &'static str {
         if self.is_stored() { "create,delete,get,list,update,watch" } else { "list,watch" }
     }
 
-    /// For verbs that write.
+    /// Checks that objects of this type can be written.
     ///
     /// # Errors
-    /// A sentence for a read-only one.
+    /// The type is read-only.
     pub fn must_be_stored(&'static self) -> Result<&'static Self, Failure> {
         if self.is_stored() {
             return Ok(self);
         }
-        Err(Failure::local("events are read with `fairlead events` and can't be written"))
+        Err(Failure::local("events are read-only; list them with `fairlead events`"))
     }
 }
 
@@ -172,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_that_kubectl_takes() {
+    fn parses_every_name_that_kubectl_accepts() {
         for (name, expect) in [
             ("svc", "services"),
             ("Service", "services"),

@@ -26,10 +26,9 @@ mod targets;
 mod verbs;
 mod why;
 
-use crate::options::LogFormat;
+use crate::options::Global;
 use crate::telemetry;
-use clap::builder::FalseyValueParser;
-use clap::{Args, Subcommand};
+use clap::{Command, Subcommand};
 use config::{Given, Target};
 use connect::Servers;
 use failure::Failure;
@@ -37,7 +36,7 @@ use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::trace;
 use jiff::Timestamp;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 use tracing::{Instrument as _, Span};
@@ -45,8 +44,6 @@ use verbs::{
     about, access, apply, contexts, create, dataplane, debug, delete, describe, drain, events, expose, get, history,
     kubeconfig, label, members, snapshot, status, wait,
 };
-
-pub use crate::options::duration::parse_timeout as parse_duration;
 
 /// Request timeout used when `--request-timeout` is not given.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -198,7 +195,7 @@ impl Global {
 
 /// Runs a command and returns its exit code: 0 on success, 1 on failure, 2 if a check or comparison could not run, and
 /// 3 if the outcome of a write is unknown.
-pub async fn run(global: Global, (name, verb): (String, Verb)) -> ExitCode {
+pub async fn run(global: Global, name: &str, verb: Verb, command_tree: fn() -> Command) -> ExitCode {
     let telemetry = telemetry::client(&global);
     let span = match trace::is_on() {
         true => {
@@ -206,7 +203,7 @@ pub async fn run(global: Global, (name, verb): (String, Verb)) -> ExitCode {
         }
         false => Span::none(),
     };
-    let done = dispatch(&global, verb).instrument(span).await;
+    let done = dispatch(&global, verb, command_tree).instrument(span).await;
     telemetry.end().await;
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -220,7 +217,7 @@ pub async fn run(global: Global, (name, verb): (String, Verb)) -> ExitCode {
     }
 }
 
-async fn dispatch(global: &Global, verb: Verb) -> Result<(), Failure> {
+async fn dispatch(global: &Global, verb: Verb, command_tree: fn() -> Command) -> Result<(), Failure> {
     match verb {
         Verb::Apply(args) => apply::run(global, &args).await,
         Verb::Create(args) => create::run(global, *args).await,
@@ -239,7 +236,7 @@ async fn dispatch(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Rollback(args) => history::rollback(global, &args).await,
         Verb::ApiResources(args) => about::api_resources(&args),
         Verb::Version(args) => about::version(global, &args).await,
-        Verb::Completion(args) => about::completion(&args),
+        Verb::Completion(args) => about::completion(&args, command_tree()),
         Verb::Status(args) => status::run(global, &args).await,
         Verb::Dataplane(verb) => dataplane::run(global, verb).await,
         Verb::Trace(args) => verbs::trace::run(global, &args).await,

@@ -63,7 +63,7 @@ pub fn laggard(node: &NodeProgress) -> String {
     if node.live {
         format!("node {}{mode} is at revision {}, {} behind{error}", node.name, node.acknowledged, node.lag)
     } else {
-        let silent = crate::options::duration::human(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
+        let silent = crate::options::duration::format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
         format!(
             "node {}{mode} has sent no heartbeat for {silent} and may still be using the rules of revision \
                  {}{error}",

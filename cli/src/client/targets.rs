@@ -58,7 +58,7 @@ fn resources(kinds: &str) -> Result<Vec<&'static Resource>, Failure> {
     let mut found: Vec<&'static Resource> = Vec::new();
     for kind in kinds.split(',').filter(|kind| !kind.is_empty()) {
         let more = if kind == "all" {
-            ALL.into_iter().filter(|resource| resource.in_all).collect()
+            ALL.iter().filter(|resource| resource.in_all).collect()
         } else {
             vec![Resource::parse(kind)?]
         };
@@ -109,12 +109,12 @@ mod tests {
         assert_eq!(named(&parse(&["svc,po", "a"]).unwrap()), "service/a pod/a ");
         assert_eq!(named(&parse(&["svc/a", "pods/b"]).unwrap()), "service/a pod/b ");
         let whole = |arguments: &[&str]| {
-            parse(arguments).unwrap().whole.iter().map(|resource| resource.short).collect::<Vec<_>>()
+            parse(arguments).unwrap().whole.iter().map(|resource| resource.short_name()).collect::<Vec<_>>()
         };
         assert_eq!(whole(&["svc,ep,svc"]), ["svc", "ep"]);
         assert_eq!(whole(&["all"]), ["po", "svc"]);
         assert!(parse(&[]).unwrap().is_empty());
-        assert_eq!(parse(&["svc/a", "svc/b"]).unwrap().only().unwrap().short, "svc");
+        assert_eq!(parse(&["svc/a", "svc/b"]).unwrap().only().unwrap().short_name(), "svc");
         assert!(parse(&["svc,po"]).unwrap().only().is_none());
     }
 

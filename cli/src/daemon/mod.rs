@@ -1,9 +1,13 @@
 //! The long-running commands: `server`, `agent` and `dev`.
 
-mod agent;
-mod dev;
-mod server;
+pub mod agent;
+pub mod dev;
+pub mod server;
 mod systemd;
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 /// Returns a token that is cancelled by SIGINT or SIGTERM. A second signal kills the process immediately.
 ///

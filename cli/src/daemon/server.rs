@@ -4,6 +4,8 @@
 use crate::daemon::{signals, systemd};
 use crate::options::Global;
 use crate::options::LogFormat;
+use crate::options::host_name;
+use crate::options::service_cidr::service_cidr;
 use crate::options::settings;
 use crate::telemetry;
 use crate::telemetry::Settings;
@@ -18,7 +20,7 @@ use fairlead_server_dns::StalePolicy;
 use ipnet::IpNet;
 use serde::Deserialize;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
@@ -29,8 +31,6 @@ const CERTIFICATE_LIFE: Duration = Duration::from_secs(30 * 86_400);
 const BACKUP_EVERY: Duration = Duration::from_secs(3_600);
 /// Default for `--backup-keep`.
 const BACKUP_KEEP: usize = 24;
-/// The configuration file that the packaged systemd unit uses.
-const USUAL_SETTINGS: &str = "/etc/fairlead/server.toml";
 
 /// Run a server. Settings can also come from a TOML file given with --config, whose keys are the flag names.
 #[derive(Args, Deserialize, Default)]
@@ -294,31 +294,6 @@ fn tls_config(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_s
         token,
         audit_log: args.audit_log.clone().or_else(|| file.audit_log.clone()),
     })
-}
-
-/// Returns the Service range configured for a server on this host, from `FAIRLEAD_SERVICE_CIDR` or the default
-/// configuration file.
-pub fn configured_service_cidr() -> anyhow::Result<Option<Cidrs>> {
-    if let Ok(text) = std::env::var("FAIRLEAD_SERVICE_CIDR") {
-        return text.parse().map(Some).context("FAIRLEAD_SERVICE_CIDR");
-    }
-    let file: ServerArgs = settings::of_running(None, Path::new(USUAL_SETTINGS))?;
-    Ok(file.service_cidr)
-}
-
-/// Validates the ClusterIP ranges, or returns the default. Host bits are rejected instead of being silently cleared.
-pub fn service_cidr(given: Option<Cidrs>) -> anyhow::Result<Cidrs> {
-    let Some(cidrs) = given else { return Ok("10.96.0.0/12".parse()?) };
-    for cidr in cidrs.iter() {
-        anyhow::ensure!(
-            cidr.addr() == cidr.network(),
-            "--service-cidr {cidr} has host bits set: did you mean {}?",
-            cidr.trunc()
-        );
-        let host_bits = cidr.max_prefix_len() - cidr.prefix_len();
-        anyhow::ensure!(host_bits <= 20, "--service-cidr {cidr} is too large: at most 20 host bits");
-    }
-    Ok(cidrs)
 }
 
 fn any(port: u16) -> SocketAddr {

@@ -2,6 +2,7 @@
 //!
 //! Pure: now is an argument.
 
+use fairlead_kube::table;
 use jiff::Timestamp;
 use std::time::Duration;
 
@@ -79,43 +80,14 @@ pub fn parse_wait(text: &str) -> Result<Duration, String> {
     Ok(if seconds < 0.0 { week } else { Duration::try_from_secs_f64(seconds).unwrap_or(week) })
 }
 
-/// How long ago, as the AGE column shows it; `<unknown>` without a time.
+/// Formats the time since an RFC 3339 timestamp as the AGE column does.
 pub fn age(rfc3339: &str, now: Timestamp) -> String {
-    if rfc3339.is_empty() {
-        return "<unknown>".to_owned();
-    }
-    match rfc3339.parse::<Timestamp>() {
-        Ok(then) => human(now.as_millisecond() - then.as_millisecond()),
-        Err(_) => "<invalid>".to_owned(),
-    }
+    table::age(rfc3339, now.as_second())
 }
 
-/// Kubernetes' HumanDuration: two units where the second says something, else one.
-pub fn human(millis: i64) -> String {
-    let seconds = millis / 1000;
-    // Clocks differ: up to two seconds in the future count as now.
-    if seconds < -1 {
-        return "<invalid>".to_owned();
-    }
-    if seconds < 0 || millis < 0 {
-        return "0s".to_owned();
-    }
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
-    let years = days / 365;
-    let two = |large: i64, unit: &str, rest: i64, small: &str| {
-        if rest == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{rest}{small}") }
-    };
-    match () {
-        () if seconds < 120 => format!("{seconds}s"),
-        () if minutes < 10 => two(minutes, "m", seconds % 60, "s"),
-        () if minutes < 180 => format!("{minutes}m"),
-        () if hours < 8 => two(hours, "h", minutes % 60, "m"),
-        () if hours < 48 => format!("{hours}h"),
-        () if days < 8 => two(days, "d", hours % 24, "h"),
-        () if years < 2 => format!("{days}d"),
-        () if years < 8 => two(years, "y", days % 365, "d"),
-        () => format!("{years}y"),
-    }
+/// Formats milliseconds as Kubernetes' `HumanDuration` does.
+pub fn format_millis(millis: i64) -> String {
+    table::human_duration(millis / 1000)
 }
 
 #[cfg(test)]
@@ -157,7 +129,7 @@ mod tests {
             (8 * Y + 3 * D, "8y"),
         ];
         for (seconds, expect) in table {
-            assert_eq!(human(seconds * 1000), expect, "{seconds}");
+            assert_eq!(format_millis(seconds * 1000), expect, "{seconds}");
         }
     }
 
@@ -166,7 +138,7 @@ mod tests {
         let now = "2026-01-01T00:05:00Z".parse().unwrap();
         assert_eq!(age("2026-01-01T00:00:00Z", now), "5m");
         assert_eq!(age("", now), "<unknown>");
-        assert_eq!(age("yesterday", now), "<invalid>");
+        assert_eq!(age("yesterday", now), "<unknown>");
     }
 
     #[test]

@@ -1,10 +1,19 @@
 //! Options that all commands share, and parsers for their values.
 
-pub(crate) mod duration;
-mod settings;
+pub mod duration;
+pub mod service_cidr;
+pub mod settings;
+
+use anyhow::Context as _;
+use clap::builder::FalseyValueParser;
+use clap::{Args, ValueEnum};
+use serde::Deserialize;
+use std::path::PathBuf;
+use std::time::Duration;
 
 /// Options that every command accepts.
 #[derive(Args, Clone, Debug)]
+#[command(next_help_heading = "Global options")]
 pub struct Global {
     /// Client configuration file in kubeconfig format; for server and agent, the TOML settings file
     #[arg(long, global = true, env = "FAIRLEAD_CONFIG", value_name = "FILE")]

@@ -11,6 +11,7 @@ mod process;
 use crate::checker;
 use crate::client::Client;
 use crate::cluster::{Cluster, GRPC, PEER, lock};
+use crate::cluster::{NODE_PORTS, SERVICE_CIDR};
 use crate::history::Verdict;
 use crate::hosts::Host;
 use crate::random::Random;
@@ -85,8 +86,8 @@ fn server(number: u8, dir: &Path) -> fairlead_server::Config {
         advertise_grpc: Some(format!("{}:{GRPC}", host.address())),
         advertise_https: None,
         initial_cluster: members.map(|host| (host.name(), format!("{}:{PEER}", host.address()))).collect(),
-        service_cidr: validate::addresses::SERVICE_CIDR.parse::<ipnet::IpNet>().unwrap().into(),
-        node_ports: validate::addresses::NODE_PORTS,
+        service_cidr: SERVICE_CIDR.parse::<ipnet::IpNet>().unwrap().into(),
+        node_ports: NODE_PORTS,
         external_ip_cidrs: Vec::new(),
         cluster_domain: "cluster.local".into(),
         dns_stale: fairlead_server_dns::StalePolicy::Strict,

@@ -2,6 +2,7 @@
 //! belongs to at most one Service and lies in the configured range.
 
 use super::{anomaly, verdict};
+use crate::cluster::NODE_PORTS;
 use crate::history::{Anomaly, Verdict};
 use crate::workload::watchers::{Event, Session};
 use fairlead_proto::v1::EventType;

@@ -1,173 +1,109 @@
-//! The kinds that the REST face serves: one row for each, the only place that says so. Pure.
+//! The kinds that the REST API serves: the stored kinds of [`fairlead_proto::model::kinds`], and those that are computed.
 //!
-//! Laws: a path's (group, version, plural) names one kind; a kind's name names one kind; verbs are in alphabetical order, as
-//! Kubernetes lists them. Paths are `/api/v1/…` for the core group (whose name is "") and `/apis/GROUP/VERSION/…` for others.
+//! Invariants: a (group, version, plural) triple identifies one kind, and so does a kind name. Verbs are sorted, as
+//! Kubernetes lists them. Paths are `/api/v1/…` for the core group, whose name is empty, and `/apis/GROUP/VERSION/…`
+//! for the others.
 
-/// A part of a resource that has a path of its own, such as `status`.
+use fairlead_proto::v1::Kind as StoredKind;
+use std::sync::LazyLock;
+
+/// A part of a resource that has its own path, such as `status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subresource {
     /// The last segment of its path.
     pub name: &'static str,
-    /// What can be done with it.
+    /// The verbs that it supports.
     pub verbs: &'static [&'static str],
 }
 
-/// A kind of object, as discovery tells of it (`meta.k8s.io/v1` APIResource).
+/// A kind as API discovery describes it (`meta.k8s.io/v1` APIResource).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Kind {
-    /// API group; "" is the core group.
+    /// The API group; empty for the core group.
     pub group: &'static str,
-    /// Version of the group.
+    /// The version of the group.
     pub version: &'static str,
-    /// Its name in paths.
+    /// The resource name in paths.
     pub plural: &'static str,
-    /// What kubectl also takes for one.
+    /// The singular resource name, which kubectl also accepts.
     pub singular: &'static str,
     /// The `kind` of an object.
     pub kind: &'static str,
-    /// Abbreviations.
+    /// Abbreviations of the resource name.
     pub short_names: &'static [&'static str],
-    /// True if objects are in a namespace.
+    /// Whether objects belong to a namespace.
     pub namespaced: bool,
-    /// What can be done with it.
+    /// The verbs that it supports.
     pub verbs: &'static [&'static str],
-    /// Names for several kinds at once: `kubectl get all`.
+    /// Aliases that select several kinds, as in `kubectl get all`.
     pub categories: &'static [&'static str],
-    /// Parts with paths of their own.
+    /// Its subresources.
     pub subresources: &'static [Subresource],
     /// The name of its OpenAPI definition.
     pub definition: &'static str,
 }
 
-/// Each verb of an object that is stored.
-const ALL: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
-/// Kubernetes has no `deletecollection` of namespaces.
-const ONE_BY_ONE: &[&str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
+const ALL_VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "update", "watch"];
+const WITHOUT_DELETE_COLLECTION: &[&str] = &["create", "delete", "get", "list", "patch", "update", "watch"];
 const READ: &[&str] = &["get", "list", "watch"];
-/// Made anew for who asks: there are no changes to watch.
-const LOOK: &[&str] = &["get", "list"];
+/// For objects that are computed for each request, so that there are no changes to watch.
+const READ_WITHOUT_WATCH: &[&str] = &["get", "list"];
 const CREATE: &[&str] = &["create"];
 const STATUS: Subresource = Subresource { name: "status", verbs: &["get", "patch", "update"] };
 
-/// A core kind, with all verbs; rows say where they differ.
-const CORE: Kind = Kind {
+/// The defaults for the rows of [`COMPUTED`].
+const DEFAULTS: Kind = Kind {
     group: "",
     version: "v1",
     plural: "",
     singular: "",
     kind: "",
     short_names: &[],
-    namespaced: true,
-    verbs: ALL,
+    namespaced: false,
+    verbs: &[],
     categories: &[],
     subresources: &[],
     definition: "",
 };
 
-const KINDS: &[Kind] = &[
-    Kind {
-        plural: "endpoints",
-        singular: "endpoints",
-        kind: "Endpoints",
-        short_names: &["ep"],
-        definition: "io.k8s.api.core.v1.Endpoints",
-        ..CORE
-    },
-    Kind {
-        plural: "events",
-        singular: "event",
-        kind: "Event",
-        short_names: &["ev"],
-        definition: "io.k8s.api.core.v1.Event",
-        ..CORE
-    },
-    Kind {
-        plural: "namespaces",
-        singular: "namespace",
-        kind: "Namespace",
-        short_names: &["ns"],
-        namespaced: false,
-        verbs: ONE_BY_ONE,
-        subresources: &[STATUS],
-        definition: "io.k8s.api.core.v1.Namespace",
-        ..CORE
-    },
-    Kind {
-        plural: "nodes",
-        singular: "node",
-        kind: "Node",
-        short_names: &["no"],
-        namespaced: false,
-        subresources: &[STATUS],
-        definition: "io.k8s.api.core.v1.Node",
-        ..CORE
-    },
-    Kind {
-        plural: "pods",
-        singular: "pod",
-        kind: "Pod",
-        short_names: &["po"],
-        categories: &["all"],
-        subresources: &[STATUS],
-        definition: "io.k8s.api.core.v1.Pod",
-        ..CORE
-    },
-    Kind {
-        plural: "services",
-        singular: "service",
-        kind: "Service",
-        short_names: &["svc"],
-        categories: &["all"],
-        subresources: &[STATUS],
-        definition: "io.k8s.api.core.v1.Service",
-        ..CORE
-    },
+/// The kinds that are served but not stored.
+const COMPUTED: &[Kind] = &[
     Kind {
         group: "authentication.k8s.io",
         plural: "selfsubjectreviews",
         singular: "selfsubjectreview",
         kind: "SelfSubjectReview",
-        namespaced: false,
         verbs: CREATE,
         definition: "io.k8s.api.authentication.v1.SelfSubjectReview",
-        ..CORE
+        ..DEFAULTS
     },
     Kind {
         group: "authorization.k8s.io",
         plural: "selfsubjectaccessreviews",
         singular: "selfsubjectaccessreview",
         kind: "SelfSubjectAccessReview",
-        namespaced: false,
         verbs: CREATE,
         definition: "io.k8s.api.authorization.v1.SelfSubjectAccessReview",
-        ..CORE
+        ..DEFAULTS
     },
     Kind {
         group: "authorization.k8s.io",
         plural: "selfsubjectrulesreviews",
         singular: "selfsubjectrulesreview",
         kind: "SelfSubjectRulesReview",
-        namespaced: false,
         verbs: CREATE,
         definition: "io.k8s.api.authorization.v1.SelfSubjectRulesReview",
-        ..CORE
+        ..DEFAULTS
     },
     Kind {
         group: "coordination.k8s.io",
         plural: "leases",
         singular: "lease",
         kind: "Lease",
-        verbs: LOOK,
+        namespaced: true,
+        verbs: READ_WITHOUT_WATCH,
         definition: "io.k8s.api.coordination.v1.Lease",
-        ..CORE
-    },
-    Kind {
-        group: "discovery.k8s.io",
-        plural: "endpointslices",
-        singular: "endpointslice",
-        kind: "EndpointSlice",
-        definition: "io.k8s.api.discovery.v1.EndpointSlice",
-        ..CORE
+        ..DEFAULTS
     },
     Kind {
         group: "networking.k8s.io",
@@ -175,74 +111,104 @@ const KINDS: &[Kind] = &[
         singular: "ipaddress",
         kind: "IPAddress",
         short_names: &["ip"],
-        namespaced: false,
         verbs: READ,
         definition: "io.k8s.api.networking.v1.IPAddress",
-        ..CORE
+        ..DEFAULTS
     },
     Kind {
         group: "networking.k8s.io",
         plural: "servicecidrs",
         singular: "servicecidr",
         kind: "ServiceCIDR",
-        namespaced: false,
         verbs: READ,
         definition: "io.k8s.api.networking.v1.ServiceCIDR",
-        ..CORE
+        ..DEFAULTS
     },
 ];
 
+static KINDS: LazyLock<Vec<Kind>> = LazyLock::new(|| {
+    let mut kinds: Vec<Kind> = StoredKind::ALL.into_iter().map(from_stored).chain(COMPUTED.iter().copied()).collect();
+    kinds.sort_by_key(|kind| (kind.group, kind.plural));
+    kinds
+});
+
+fn from_stored(kind: StoredKind) -> Kind {
+    let info = kind.info();
+    let version = info.api_version.rsplit('/').next().unwrap_or_default();
+    let package = info.group.split_once('.').map_or("core", |(package, _)| package);
+    Kind {
+        group: info.group,
+        version,
+        plural: info.plural,
+        singular: info.singular,
+        kind: info.title,
+        short_names: info.short_names,
+        namespaced: info.namespaced,
+        verbs: if info.deletes_collections { ALL_VERBS } else { WITHOUT_DELETE_COLLECTION },
+        categories: if info.in_all { &["all"] } else { &[] },
+        subresources: if info.has_status { &[STATUS] } else { &[] },
+        // Leaked once per kind, for a static table.
+        definition: format!("io.k8s.api.{package}.{version}.{}", info.title).leak(),
+    }
+}
+
 impl Kind {
-    /// True if this can be done with it.
+    /// Returns true if the kind supports `verb`.
     #[must_use]
     pub fn can(&self, verb: &str) -> bool {
         self.verbs.contains(&verb)
     }
 
-    /// `apiVersion` of its objects: "v1", "discovery.k8s.io/v1".
+    /// Returns the `apiVersion` of its objects, such as `v1` or `discovery.k8s.io/v1`.
     #[must_use]
     pub fn api_version(&self) -> String {
         group_version(self.group, self.version)
     }
 
-    /// The part of this name.
+    /// Returns the subresource called `name`.
     #[must_use]
     pub fn subresource(&self, name: &str) -> Option<&'static Subresource> {
-        self.subresources.iter().find(|part| part.name == name)
+        self.subresources.iter().find(|subresource| subresource.name == name)
+    }
+
+    /// Returns the stored kind that this is, or `None` for a computed kind.
+    #[must_use]
+    pub fn stored(&self) -> Option<StoredKind> {
+        StoredKind::ALL.into_iter().find(|kind| kind.plural() == self.plural && kind.group() == self.group)
     }
 }
 
-/// A group and version as an `apiVersion` says them.
+/// Formats a group and a version as an `apiVersion`.
 #[must_use]
 pub fn group_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// Every kind served, by group, then by plural.
+/// Returns every served kind, sorted by group and then by plural.
 #[must_use]
 pub fn kinds() -> &'static [Kind] {
-    KINDS
+    &KINDS
 }
 
-/// The kind at a path.
+/// Returns the kind that is served at a path.
 #[must_use]
 pub fn at_path(group: &str, version: &str, plural: &str) -> Option<&'static Kind> {
-    KINDS.iter().find(|one| one.group == group && one.version == version && one.plural == plural)
+    KINDS.iter().find(|row| row.group == group && row.version == version && row.plural == plural)
 }
 
-/// The kind of an object's `apiVersion` and `kind`.
+/// Returns the kind of an object with this `apiVersion` and `kind`.
 #[must_use]
 pub fn of_object(api_version: &str, kind: &str) -> Option<&'static Kind> {
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    KINDS.iter().find(|one| one.kind == kind && one.group == group && one.version == version)
+    KINDS.iter().find(|row| row.kind == kind && row.group == group && row.version == version)
 }
 
-/// Every (group, version) served, each once; the core group first.
+/// Returns every served (group, version) once, starting with the core group.
 #[must_use]
 pub fn group_versions() -> Vec<(&'static str, &'static str)> {
-    let mut all: Vec<_> = KINDS.iter().map(|one| (one.group, one.version)).collect();
-    all.dedup();
-    all
+    let mut versions: Vec<_> = KINDS.iter().map(|row| (row.group, row.version)).collect();
+    versions.dedup();
+    versions
 }
 
 #[cfg(test)]
@@ -252,42 +218,42 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_in_order_and_no_path_or_kind_is_named_twice() {
-        let paths: Vec<_> = kinds().iter().map(|one| (one.group, one.version, one.plural)).collect();
+    fn kinds_are_sorted_and_unique() {
+        let paths: Vec<_> = kinds().iter().map(|row| (row.group, row.version, row.plural)).collect();
         assert!(paths.is_sorted_by(|a, b| a < b), "{paths:?}");
-        let names: BTreeSet<_> = kinds().iter().map(|one| one.kind).collect();
-        let definitions: BTreeSet<_> = kinds().iter().map(|one| one.definition).collect();
+        let names: BTreeSet<_> = kinds().iter().map(|row| row.kind).collect();
+        let definitions: BTreeSet<_> = kinds().iter().map(|row| row.definition).collect();
         assert_eq!((names.len(), definitions.len()), (kinds().len(), kinds().len()));
     }
 
     #[test]
-    fn no_name_that_a_user_may_type_means_two_kinds() {
+    fn resource_names_are_unambiguous() {
         let mut typed = BTreeSet::new();
-        for one in kinds() {
-            let own: BTreeSet<_> = [one.plural, one.singular].iter().chain(one.short_names).copied().collect();
-            for name in own {
-                assert!(typed.insert(name), "{name} means two kinds");
+        for row in kinds() {
+            let names: BTreeSet<_> = [row.plural, row.singular].iter().chain(row.short_names).copied().collect();
+            for name in names {
+                assert!(typed.insert(name), "{name} is ambiguous");
             }
         }
     }
 
     #[test]
-    fn verbs_are_in_order_and_known() {
-        for one in kinds() {
-            let parts = one.subresources.iter().map(|part| part.verbs);
-            for verbs in parts.chain([one.verbs]) {
+    fn verbs_are_sorted_and_known() {
+        for row in kinds() {
+            let parts = row.subresources.iter().map(|part| part.verbs);
+            for verbs in parts.chain([row.verbs]) {
                 assert!(verbs.is_sorted() && !verbs.is_empty());
-                assert!(verbs.iter().all(|verb| ALL.contains(verb)));
+                assert!(verbs.iter().all(|verb| ALL_VERBS.contains(verb)));
             }
-            assert!(one.subresources.is_sorted_by(|a, b| a.name < b.name));
+            assert!(row.subresources.is_sorted_by(|a, b| a.name < b.name));
         }
     }
 
     #[test]
-    fn a_kind_is_found_by_its_path_and_by_its_object() {
-        for one in kinds() {
-            assert_eq!(at_path(one.group, one.version, one.plural), Some(one));
-            assert_eq!(of_object(&one.api_version(), one.kind), Some(one));
+    fn finds_kind_by_path_and_by_object() {
+        for row in kinds() {
+            assert_eq!(at_path(row.group, row.version, row.plural), Some(row));
+            assert_eq!(of_object(&row.api_version(), row.kind), Some(row));
         }
         for (api_version, kind) in
             [("v1", "EndpointSlice"), ("v2", "Service"), ("", "Service"), ("core/v1", "Service"), ("v1", "services")]
@@ -298,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_only_looked_at_cannot_be_written() {
+    fn derived_kinds_are_read_only() {
         for (plural, verb, can) in [
             ("services", "deletecollection", true),
             ("namespaces", "deletecollection", false),
@@ -311,13 +277,13 @@ mod tests {
             ("selfsubjectaccessreviews", "create", true),
             ("selfsubjectaccessreviews", "get", false),
         ] {
-            let found = kinds().iter().find(|one| one.plural == plural).unwrap();
+            let found = kinds().iter().find(|row| row.plural == plural).unwrap();
             assert_eq!(found.can(verb), can, "{verb} {plural}");
         }
     }
 
     #[test]
-    fn groups_start_with_the_core_and_come_once() {
+    fn groups_are_unique_with_core_first() {
         let groups: Vec<_> = group_versions().into_iter().map(|(group, _)| group).collect();
         let others = [
             "authentication.k8s.io",

@@ -2,7 +2,7 @@
 
 use crate::model::names;
 use crate::model::{Invalid, annotations as fairlead_annotations};
-use crate::v1::{Kind, Object};
+use crate::v1::Object;
 use std::collections::BTreeMap;
 
 /// Maximum total size of an object's annotations, in bytes.
@@ -12,11 +12,8 @@ const MAX_ANNOTATIONS: usize = 256 * 1024;
 pub fn validate(object: &Object, problems: &mut Vec<Invalid>) {
     let metadata = object.metadata();
     let kind = object.object_kind();
-    let name_problems = |name: &str| match kind {
-        Kind::Namespace | Kind::Service => names::label_problems(name),
-        Kind::Node | Kind::Pod | Kind::Endpoints | Kind::Event | Kind::EndpointSlice | Kind::Unspecified => {
-            names::subdomain_problems(name)
-        }
+    let name_problems = |name: &str| {
+        if kind.info().name_is_label { names::label_problems(name) } else { names::subdomain_problems(name) }
     };
     if metadata.name.is_empty() {
         let detail = if metadata.generate_name.is_empty() { "name or generateName is required" } else { "" };

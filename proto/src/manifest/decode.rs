@@ -1,7 +1,9 @@
 //! Decodes a manifest into a message, validating its fields against the Kubernetes schema.
 
-use crate::manifest::{endpoints, kind_by_name, overlay, render, schema, slices};
+use crate::manifest::codec::Codec;
+use crate::manifest::{kind_by_name, overlay, render, schema, slices};
 use crate::model::Invalid;
+use crate::model::kinds::stored_kinds;
 use crate::v1::{Kind, Object, object};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -57,20 +59,18 @@ fn message(kind: Kind, mut value: Value) -> Result<Object, Vec<Invalid>> {
     if let Some(revision) = value.pointer_mut("/metadata/resourceVersion") {
         *revision = revision.as_str().and_then(|text| text.parse::<u64>().ok()).unwrap_or(0).into();
     }
-    let object: Object = match kind {
-        Kind::Namespace => object::Kind::Namespace(typed(&value)?),
-        Kind::Node => object::Kind::Node(typed(&value)?),
-        Kind::Pod => object::Kind::Pod(typed(&value)?),
-        Kind::Service => object::Kind::Service(typed(&value)?),
-        Kind::Endpoints => object::Kind::Endpoints(endpoints::from_json(&value)?),
-        Kind::Event => object::Kind::Event(typed(&value)?),
-        Kind::EndpointSlice => {
-            slices::drop_topology(&mut value);
-            object::Kind::EndpointSlice(typed(&value)?)
-        }
-        Kind::Unspecified => return Err(vec![Invalid::required("kind", "")]),
+    if kind == Kind::EndpointSlice {
+        slices::drop_topology(&mut value);
     }
-    .into();
+    macro_rules! deserialize_by_kind {
+        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+            match kind {
+                Kind::Unspecified => return Err(vec![Invalid::required("kind", "")]),
+                $(Kind::$kind => object::Kind::$kind(Codec::from_fields(&value)?).into(),)*
+            }
+        };
+    }
+    let object: Object = stored_kinds!(deserialize_by_kind);
     Ok(with_overlay(object, value))
 }
 
@@ -115,7 +115,7 @@ fn check_revision(value: &Value) -> Result<(), Vec<Invalid>> {
     }
 }
 
-fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
+pub(super) fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, Vec<Invalid>> {
     T::deserialize(value).map_err(|error| vec![Invalid::of_type("<document>", &error.to_string())])
 }
 

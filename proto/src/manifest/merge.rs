@@ -5,33 +5,9 @@
 //! sets, and every other list is replaced. Laws: applying twice is applying once; a manifest without changes changes
 //! nothing that others set.
 
+use crate::manifest::merge_keys::{self, Merge};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
-
-/// Lists that merge by key: the end of their path (indexes left out), and the fields that name an element.
-const KEYED: &[(&str, &[&str])] = &[
-    ("spec.ports", &["port", "protocol"]),
-    ("spec.containers", &["name"]),
-    ("spec.initContainers", &["name"]),
-    ("spec.ephemeralContainers", &["name"]),
-    ("spec.volumes", &["name"]),
-    ("spec.imagePullSecrets", &["name"]),
-    ("spec.hostAliases", &["ip"]),
-    ("spec.topologySpreadConstraints", &["topologyKey", "whenUnsatisfiable"]),
-    ("containers.ports", &["containerPort", "protocol"]),
-    ("initContainers.ports", &["containerPort", "protocol"]),
-    ("containers.env", &["name"]),
-    ("initContainers.env", &["name"]),
-    ("containers.volumeMounts", &["mountPath"]),
-    ("initContainers.volumeMounts", &["mountPath"]),
-    ("status.conditions", &["type"]),
-    ("status.addresses", &["type"]),
-    ("status.podIPs", &["ip"]),
-    ("metadata.ownerReferences", &["uid"]),
-];
-
-/// Lists of texts that merge as sets.
-const SETS: &[&str] = &["metadata.finalizers", "spec.podCIDRs"];
 
 /// The merged manifest.
 #[must_use]
@@ -76,17 +52,17 @@ fn objects(path: &str, last: Option<&Map<String, Value>>, of: (&Map<String, Valu
 
 fn arrays(path: &str, last: Option<&Vec<Value>>, of: (&Vec<Value>, &Vec<Value>)) -> Value {
     let (live, manifest) = of;
-    let ends = |suffix: &str| path == suffix || path.ends_with(&format!(".{suffix}"));
-    if let Some((_, keys)) = KEYED.iter().find(|(suffix, _)| ends(suffix)) {
-        return keyed(path, last, (live, manifest, keys));
+    match merge_keys::at_path(path) {
+        Some(Merge::Merged(keys) | Merge::Retained(keys)) => keyed(path, last, (live, manifest, keys)),
+        Some(Merge::AtomicMerged(key)) => keyed(path, last, (live, manifest, &[key])),
+        Some(Merge::MergedSet) => {
+            let dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
+            let kept = live.iter().filter(|value| !dropped(value));
+            let added = manifest.iter().filter(|value| !live.contains(value));
+            kept.chain(added).cloned().collect()
+        }
+        _ => Value::Array(manifest.clone()),
     }
-    if SETS.iter().any(|suffix| ends(suffix)) {
-        let dropped = |value: &Value| last.is_some_and(|last| last.contains(value)) && !manifest.contains(value);
-        let kept = live.iter().filter(|value| !dropped(value));
-        let added = manifest.iter().filter(|value| !live.contains(value));
-        return kept.chain(added).cloned().collect();
-    }
-    Value::Array(manifest.clone())
 }
 
 /// Elements in the manifest's order, then the live ones that the manifest never had. Linear in the lists.
@@ -161,6 +137,17 @@ mod tests {
         assert_eq!(
             three_way(None, &live, &now),
             json!({"spec": {"containers": [{"name": "a", "args": ["y"], "env": [{"name": "L", "value": "2"}, {"name": "K", "value": "1"}]}]}})
+        );
+    }
+
+    #[test]
+    fn lists_merge_by_the_keys_of_the_shared_table() {
+        let pod = |gate: &str, device: &str| json!({"spec": {"schedulingGates": [{"name": gate}], "containers": [{"name": "a", "volumeDevices": [{"devicePath": device}]}]}});
+        let merged = three_way(None, &pod("theirs", "/dev/a"), &pod("ours", "/dev/b"));
+        assert_eq!(merged["spec"]["schedulingGates"], json!([{"name": "ours"}, {"name": "theirs"}]));
+        assert_eq!(
+            merged["spec"]["containers"][0]["volumeDevices"],
+            json!([{"devicePath": "/dev/b"}, {"devicePath": "/dev/a"}])
         );
     }
 

@@ -5,10 +5,12 @@
 //! - `render(decode(m))` has every field of `m` that is in the Kubernetes schema.
 //! - A three-way merge is idempotent.
 
+mod codec;
 mod decode;
 mod documents;
 mod endpoints;
 mod merge;
+pub mod merge_keys;
 mod noted;
 mod overlay;
 mod render;

@@ -1,6 +1,8 @@
 //! Renders a message as a Kubernetes manifest.
 
-use crate::manifest::{endpoints, overlay};
+use crate::manifest::codec::Codec as _;
+use crate::manifest::overlay;
+use crate::model::kinds::stored_kinds;
 use crate::v1::{Object, object};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -28,16 +30,15 @@ pub fn render(object: &Object) -> Value {
 
 /// Renders only the message's typed fields, without `extra_json`.
 pub fn fields(object: &Object) -> Value {
-    match &object.kind {
-        None => Value::Object(Map::new()),
-        Some(object::Kind::Namespace(it)) => json(it),
-        Some(object::Kind::Node(it)) => json(it),
-        Some(object::Kind::Pod(it)) => json(it),
-        Some(object::Kind::Service(it)) => json(it),
-        Some(object::Kind::Endpoints(it)) => endpoints::to_json(it),
-        Some(object::Kind::Event(it)) => json(it),
-        Some(object::Kind::EndpointSlice(it)) => json(it),
+    macro_rules! serialize_by_kind {
+        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+            match &object.kind {
+                None => Value::Object(Map::new()),
+                $(Some(object::Kind::$kind(inner)) => inner.to_fields(),)*
+            }
+        };
     }
+    stored_kinds!(serialize_by_kind)
 }
 
 pub fn json<T: Serialize>(message: &T) -> Value {

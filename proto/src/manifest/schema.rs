@@ -1,9 +1,8 @@
 //! Checks manifests against the Kubernetes schema. A field is unknown if the `k8s_openapi` types ignore it.
 
 use crate::model::Invalid;
+use crate::model::kinds::stored_kinds;
 use crate::v1::Kind;
-use k8s_openapi::api::core::v1 as core;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde::de::DeserializeOwned;
 use serde_ignored::Path;
 use serde_json::Value;
@@ -17,16 +16,15 @@ const MAX_SEARCHED: usize = 1_000;
 /// # Errors
 /// Returns the problem if a field has the wrong type.
 pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<String>, Invalid> {
-    match kind {
-        Kind::Namespace => skipped::<core::Namespace>(manifest),
-        Kind::Node => skipped::<core::Node>(manifest),
-        Kind::Pod => skipped::<core::Pod>(manifest),
-        Kind::Service => skipped::<core::Service>(manifest),
-        Kind::Endpoints => skipped::<core::Endpoints>(manifest),
-        Kind::Event => skipped::<core::Event>(manifest),
-        Kind::EndpointSlice => skipped::<EndpointSlice>(manifest),
-        Kind::Unspecified => Ok(Vec::new()),
+    macro_rules! check_by_kind {
+        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+            match kind {
+                Kind::Unspecified => Ok(Vec::new()),
+                $(Kind::$kind => skipped::<k8s_openapi::api::$($schema)::+>(manifest),)*
+            }
+        };
     }
+    stored_kinds!(check_by_kind)
 }
 
 fn skipped<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<String>, Invalid> {

@@ -2,7 +2,7 @@
 //!
 //! A report is trimmed instead of rejected, so that one bad entry does not hide the others. Normalizing is idempotent.
 
-use crate::convert::parse_ip;
+use crate::model::ip::parse_ip;
 use crate::v1::{HostCondition, HostConditionState, HostNetwork, HostReport, Node};
 use ipnet::IpNet;
 use prost::Message as _;

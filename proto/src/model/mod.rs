@@ -2,8 +2,9 @@
 
 pub mod annotations;
 pub mod host;
-mod ip;
-mod names;
+pub(crate) mod ip;
+pub mod kinds;
+pub(crate) mod names;
 mod object;
 pub mod selector;
 pub mod workload;
@@ -56,78 +57,6 @@ impl Key {
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} \"{}\"", self.kind.qualified(self.kind.plural()), self.name)
-    }
-}
-
-impl Kind {
-    /// Every kind there is.
-    pub const ALL: [Self; 7] =
-        [Self::Namespace, Self::Node, Self::Pod, Self::Service, Self::Endpoints, Self::Event, Self::EndpointSlice];
-
-    /// Kubernetes' name of the kind.
-    #[must_use]
-    pub fn title(self) -> &'static str {
-        match self {
-            Self::Unspecified => "Unknown",
-            Self::Namespace => "Namespace",
-            Self::Node => "Node",
-            Self::Pod => "Pod",
-            Self::Service => "Service",
-            Self::Endpoints => "Endpoints",
-            Self::Event => "Event",
-            Self::EndpointSlice => "EndpointSlice",
-        }
-    }
-
-    /// Kubernetes' resource name: plural, lower case.
-    #[must_use]
-    pub fn plural(self) -> &'static str {
-        match self {
-            Self::Unspecified => "unknown",
-            Self::Namespace => "namespaces",
-            Self::Node => "nodes",
-            Self::Pod => "pods",
-            Self::Service => "services",
-            Self::Endpoints => "endpoints",
-            Self::Event => "events",
-            Self::EndpointSlice => "endpointslices",
-        }
-    }
-
-    /// Kubernetes' API group; empty for the core.
-    #[must_use]
-    pub fn group(self) -> &'static str {
-        match self {
-            Self::EndpointSlice => "discovery.k8s.io",
-            Self::Unspecified
-            | Self::Namespace
-            | Self::Node
-            | Self::Pod
-            | Self::Service
-            | Self::Endpoints
-            | Self::Event => "",
-        }
-    }
-
-    /// `v1`, `discovery.k8s.io/v1`.
-    #[must_use]
-    pub fn api_version(self) -> &'static str {
-        if self.group().is_empty() { "v1" } else { "discovery.k8s.io/v1" }
-    }
-
-    /// A name of the kind with its group, as Kubernetes' messages have it: `services`, `EndpointSlice.discovery.k8s.io`.
-    #[must_use]
-    pub fn qualified(self, name: &str) -> String {
-        if self.group().is_empty() { name.to_owned() } else { format!("{name}.{}", self.group()) }
-    }
-
-    /// False for Namespace and Node.
-    #[must_use]
-    pub fn is_namespaced(self) -> bool {
-        match self {
-            Self::Namespace | Self::Node | Self::Unspecified => false,
-            Self::Pod | Self::Service | Self::Endpoints | Self::Event | Self::EndpointSlice => true,
-        }
     }
 }
 

@@ -251,7 +251,7 @@ impl FieldSelector {
                 return Err(format!("invalid selector: '{part}'; can't understand '{part}'"));
             };
             let field = field.trim();
-            if !supported(kind).contains(&field) {
+            if !kind.info().selectable_fields.contains(&field) {
                 return Err(format!("field label not supported: {field}"));
             }
             terms.push((field.to_owned(), equal, value.trim().to_owned()));
@@ -272,45 +272,6 @@ impl fmt::Display for FieldSelector {
             write!(f, "{}{field}{}{value}", if at > 0 { "," } else { "" }, if *equal { "==" } else { "!=" })?;
         }
         Ok(())
-    }
-}
-
-/// Returns the fields that objects of `kind` can be selected by, as in Kubernetes.
-fn supported(kind: Kind) -> &'static [&'static str] {
-    match kind {
-        Kind::Namespace => &["metadata.name", "status.phase"],
-        Kind::Node => &["metadata.name", "spec.unschedulable"],
-        Kind::Pod => &[
-            "metadata.name",
-            "metadata.namespace",
-            "spec.nodeName",
-            "spec.hostNetwork",
-            "spec.restartPolicy",
-            "spec.schedulerName",
-            "spec.serviceAccountName",
-            "status.nominatedNodeName",
-            "status.phase",
-            "status.podIP",
-            "status.podIPs",
-        ],
-        Kind::Service => &["metadata.name", "metadata.namespace", "spec.clusterIP", "spec.type"],
-        Kind::Endpoints | Kind::EndpointSlice => &["metadata.name", "metadata.namespace"],
-        Kind::Event => &[
-            "metadata.name",
-            "metadata.namespace",
-            "involvedObject.kind",
-            "involvedObject.namespace",
-            "involvedObject.name",
-            "involvedObject.uid",
-            "involvedObject.apiVersion",
-            "involvedObject.resourceVersion",
-            "involvedObject.fieldPath",
-            "reason",
-            "reportingComponent",
-            "source",
-            "type",
-        ],
-        Kind::Unspecified => &[],
     }
 }
 

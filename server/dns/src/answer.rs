@@ -12,11 +12,10 @@
 
 use crate::backends::{Backend, Behind, Port};
 use crate::reverse;
+use crate::source::ZoneSource;
 use crate::zone::{Place, Zone};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
-use fairlead_server::machine::State;
-use fairlead_server::machine::ranges::Cidrs;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::{CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
@@ -82,7 +81,7 @@ impl Answer {
 
 /// Answers `query` from `state`, following CNAMEs within the zone.
 #[must_use]
-pub fn answer(zone: &Zone, state: &State, query: &Query) -> Answer {
+pub fn answer(zone: &Zone, state: &dyn ZoneSource, query: &Query) -> Answer {
     if matches!(query.kind, RecordType::AXFR | RecordType::IXFR) {
         return Answer::code(ResponseCode::Refused);
     }
@@ -150,7 +149,7 @@ fn no_records() -> Found {
 
 struct Lookup<'a> {
     zone: &'a Zone,
-    state: &'a State,
+    state: &'a dyn ZoneSource,
     query: &'a Query,
 }
 
@@ -163,7 +162,7 @@ impl Lookup<'_> {
             Place::NameServers | Place::Services | Place::Pods => no_records(),
             Place::Namespace(namespace) => {
                 let key = Key::new(Kind::Namespace, "", namespace);
-                if self.state.has(&key) { no_records() } else { Found::Nothing }
+                if self.state.get(&key).is_some() { no_records() } else { Found::Nothing }
             }
             Place::Service(key) => self.behind(key).map_or(Found::Nothing, |found| self.service(&found, name)),
             Place::Endpoint(key, label) => {
@@ -211,8 +210,7 @@ impl Lookup<'_> {
 
     /// Answers a reverse lookup of a ClusterIP. Addresses outside the Service ranges, including pod IPs, get REFUSED.
     fn name_of(&self, address: IpAddr) -> Answer {
-        let ranges = self.state.settings().service_cidr.parse::<Cidrs>();
-        let Some(range) = ranges.ok().and_then(|ranges| ranges.containing(address)) else {
+        let Some(range) = self.state.service_range(address) else {
             return Answer::code(ResponseCode::Refused);
         };
         let mut answer = Answer::code(ResponseCode::NoError);

@@ -3,10 +3,10 @@
 //! Invariant: an endpoint that is not ready is never returned. `Endpoint::ready` already accounts for
 //! `publishNotReadyAddresses`.
 
+use crate::source::ZoneSource;
 use crate::zone::Zone;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Endpoint, Kind, ServiceSpec};
-use fairlead_server::machine::State;
 use hickory_proto::rr::Name;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -53,14 +53,14 @@ impl Port<'_> {
 /// Looks up the addresses and backends of one Service.
 pub(super) struct Behind<'a> {
     zone: &'a Zone,
-    state: &'a State,
+    state: &'a dyn ZoneSource,
     key: &'a Key,
     service: ObjectRef,
 }
 
 impl<'a> Behind<'a> {
     /// Returns the lookup for the Service at `key`, or `None` if it does not exist.
-    pub fn find(zone: &'a Zone, state: &'a State, key: &'a Key) -> Option<Self> {
+    pub fn find(zone: &'a Zone, state: &'a dyn ZoneSource, key: &'a Key) -> Option<Self> {
         let service = state.get(key)?;
         service.as_service()?.spec.as_ref()?;
         Some(Self { zone, state, key, service })

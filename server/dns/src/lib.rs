@@ -19,6 +19,8 @@ mod reverse;
 #[cfg(test)]
 mod sample;
 mod serve;
+mod source;
 pub mod zone;
 
 pub use serve::{Config, DnsError, LocalFn, ReadFailed, ReadFn, Server, StalePolicy};
+pub use source::ZoneSource;

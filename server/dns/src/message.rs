@@ -10,8 +10,8 @@
 
 use crate::answer::{Answer, Query, answer};
 use crate::reverse;
+use crate::source::ZoneSource;
 use crate::zone::Zone;
-use fairlead_server::machine::State;
 use hickory_proto::op::{Edns, Header, HeaderCounts, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::opt::EdnsOption;
 use hickory_proto::rr::{DNSClass, Record};
@@ -65,9 +65,9 @@ pub struct Question {
 #[derive(Clone, Copy, Debug)]
 pub enum View<'a> {
     /// A state that includes every write acknowledged before the query arrived.
-    Fresh(&'a State),
+    Fresh(&'a dyn ZoneSource),
     /// A state that may be out of date because there is no quorum.
-    Stale(&'a State),
+    Stale(&'a dyn ZoneSource),
     /// No state is available.
     Nothing(Lack),
 }
@@ -127,7 +127,7 @@ pub fn receive(zone: &Zone, bytes: Vec<u8>, via: Via) -> Received {
 pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, ResponseCode) {
     let (answer, error) = match view {
         // Before the cluster is initialized, NXDOMAIN would wrongly claim that a name does not exist.
-        View::Fresh(state) | View::Stale(state) if state.settings().cluster_id.is_empty() => {
+        View::Fresh(state) | View::Stale(state) if !state.is_initialized() => {
             (Answer::code(ResponseCode::ServFail), Some(NOT_READY))
         }
         View::Fresh(state) => (answer(zone, state, &question.query), None),
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn stale_or_missing_state_sets_extended_error() {
-        let (state, nobody) = (sample::state(), State::default());
+        let (state, nobody) = (sample::state(), sample::Cluster::default());
         let web = || edns(request("web.shop.svc.cluster.local.", RecordType::A), 1232);
         let none = || edns(request("none.shop.svc.cluster.local.", RecordType::A), 1232);
         let table = [

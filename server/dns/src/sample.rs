@@ -1,10 +1,13 @@
 //! Sample cluster states for the DNS tests, covering every type of Service, with explicitly listed endpoints.
 
-use fairlead_proto::internal::v1::{StateMeta, StateRecord, state_record};
+use crate::source::ZoneSource;
+use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{
     Endpoint, EndpointPort, Endpoints, Namespace, Object, ObjectMeta, Service, ServicePort, ServiceSpec,
 };
-use fairlead_server::machine::{FORMAT_VERSION, Snapshot, State};
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 /// The revision of the sample states. It exceeds 2^32 to test that the SOA serial wraps.
@@ -19,7 +22,7 @@ pub const REVISION: u64 = (1 << 32) + 77;
 /// - `plain`: headless, with no ports and one endpoint.
 /// - ExternalName Services: `ext` → example.com, `near` → `web`, `round` → itself, `lost` → a nonexistent Service, and
 ///   `number` → 192.0.2.1.
-pub fn state() -> State {
+pub fn state() -> Cluster {
     let ready = |address: &str, hostname: &str, ports: &[(&str, i32)]| endpoint(address, hostname, ports, true);
     let pg = [("pg", 5432), ("stats", 9000)];
     let db = vec![
@@ -50,50 +53,28 @@ pub fn state() -> State {
         external("lost", "none.shop.svc.cluster.local"),
         external("number", "192.0.2.1"),
     ];
-    of("10.96.0.0/12", objects)
+    cluster("10.96.0.0/12", objects)
 }
 
 /// Returns an IPv6 cluster with the Service `shop/six` at fd00:96::12, port https 443.
-pub fn state_v6() -> State {
-    of("fd00:96::/112", vec![namespace("shop"), service("six", &["fd00:96::12"], &[("https", "TCP", 443)])])
+pub fn state_v6() -> Cluster {
+    cluster("fd00:96::/112", vec![namespace("shop"), service("six", &["fd00:96::12"], &[("https", "TCP", 443)])])
 }
 
 /// Returns a dual-stack cluster with the Service `shop/both` at 10.96.0.12 and fd00:96::12, port https 443.
-pub fn state_dual() -> State {
+pub fn state_dual() -> Cluster {
     let both = service("both", &["10.96.0.12", "fd00:96::12"], &[("https", "TCP", 443)]);
-    of("10.96.0.0/12,fd00:96::/112", vec![namespace("shop"), both])
+    cluster("10.96.0.0/12,fd00:96::/112", vec![namespace("shop"), both])
 }
 
 /// Returns a cluster with only the headless Service `shop/many`, which has `ready_count` ready endpoints.
-pub fn many(endpoints_ready: u32) -> State {
+pub fn many(endpoints_ready: u32) -> Cluster {
     let address = |i: u32| std::net::Ipv4Addr::from(0x0af4_0000 + i).to_string();
     let all = (1..=endpoints_ready).map(|i| endpoint(&address(i), "", &[("http", 80)], true));
-    of(
+    cluster(
         "10.96.0.0/12",
         vec![namespace("shop"), service("many", &["None"], &[("http", "TCP", 80)]), endpoints("many", all.collect())],
     )
-}
-
-/// Wraps `state` in a snapshot without history.
-pub fn snapshot(state: State) -> Arc<Snapshot> {
-    Arc::new(Snapshot { state, ..Snapshot::default() })
-}
-
-fn of(service_cidr: &str, objects: Vec<Object>) -> State {
-    let meta = StateMeta {
-        format_version: FORMAT_VERSION,
-        machine_version: 1,
-        revision: REVISION,
-        compacted: REVISION,
-        cluster_id: "cluster".into(),
-        service_cidr: service_cidr.into(),
-        node_port_first: 30_000,
-        node_port_last: 32_767,
-        ..StateMeta::default()
-    };
-    let objects = objects.into_iter().map(state_record::Kind::Object);
-    let records = std::iter::once(state_record::Kind::Meta(meta)).chain(objects);
-    Snapshot::from_records(records.map(|kind| StateRecord { kind: Some(kind) })).unwrap().state
 }
 
 fn metadata(namespace: &str, name: &str) -> Option<ObjectMeta> {
@@ -145,5 +126,48 @@ fn endpoint(address: &str, hostname: &str, ports: &[(&str, i32)], ready: bool) -
         serving: ready,
         ports: ports.iter().map(port).collect(),
         ..Endpoint::default()
+    }
+}
+
+/// An in-memory [`ZoneSource`]. The default is a cluster that has not been initialized.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    service_ranges: Vec<IpNet>,
+    objects: BTreeMap<Key, ObjectRef>,
+}
+
+impl ZoneSource for Cluster {
+    fn is_initialized(&self) -> bool {
+        !self.service_ranges.is_empty()
+    }
+
+    fn revision(&self) -> u64 {
+        REVISION
+    }
+
+    fn get(&self, key: &Key) -> Option<ObjectRef> {
+        self.objects.get(key).cloned()
+    }
+
+    fn service_range(&self, address: IpAddr) -> Option<IpNet> {
+        self.service_ranges.iter().copied().find(|range| range.contains(&address))
+    }
+
+    fn service_at(&self, address: IpAddr) -> Option<&Key> {
+        self.objects.iter().find_map(|(key, object)| {
+            object.as_service()?.spec.as_ref()?.cluster_ips.contains(&address.to_string()).then_some(key)
+        })
+    }
+}
+
+/// Wraps a cluster in the form that the server's read functions return.
+pub fn snapshot(cluster: Cluster) -> Arc<dyn ZoneSource> {
+    Arc::new(cluster)
+}
+
+fn cluster(service_cidr: &str, objects: Vec<Object>) -> Cluster {
+    Cluster {
+        service_ranges: service_cidr.split(',').map(|range| range.parse().unwrap()).collect(),
+        objects: objects.into_iter().map(|object| (object.key(), Arc::new(object))).collect(),
     }
 }

@@ -6,9 +6,9 @@
 
 use crate::listen::Listeners;
 use crate::message::{Lack, Question, Received, Via, View, receive, reply};
+use crate::source::ZoneSource;
 use crate::zone::{BadZone, Zone};
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_server::machine::Snapshot;
 use futures::future::BoxFuture;
 use hickory_proto::op::ResponseCode;
 use std::net::SocketAddr;
@@ -23,9 +23,9 @@ pub const READ_WAIT: Duration = Duration::from_millis(500);
 const MEASURE_EVERY: Duration = Duration::from_secs(5);
 
 /// Performs a linearizable read, returning a snapshot that includes every write acknowledged before the call.
-pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<Snapshot>, ReadFailed>> + Send + Sync>;
+pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<dyn ZoneSource>, ReadFailed>> + Send + Sync>;
 /// Returns this server's latest snapshot, or `None` if it has none yet.
-pub type LocalFn = Arc<dyn Fn() -> Option<Arc<Snapshot>> + Send + Sync>;
+pub type LocalFn = Arc<dyn Fn() -> Option<Arc<dyn ZoneSource>> + Send + Sync>;
 
 /// The error of a failed linearizable read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -140,16 +140,16 @@ pub(super) struct Answerer {
 
 /// A snapshot and its freshness. This is the owned form of [`View`].
 enum Seen {
-    Fresh(Arc<Snapshot>),
-    Stale(Arc<Snapshot>),
+    Fresh(Arc<dyn ZoneSource>),
+    Stale(Arc<dyn ZoneSource>),
     Nothing(Lack),
 }
 
 impl Seen {
     fn view(&self) -> View<'_> {
         match self {
-            Self::Fresh(snapshot) => View::Fresh(&snapshot.state),
-            Self::Stale(snapshot) => View::Stale(&snapshot.state),
+            Self::Fresh(snapshot) => View::Fresh(snapshot.as_ref()),
+            Self::Stale(snapshot) => View::Stale(snapshot.as_ref()),
             Self::Nothing(lack) => View::Nothing(*lack),
         }
     }
@@ -257,7 +257,6 @@ fn code_name(code: ResponseCode) -> &'static str {
 mod tests {
     use super::*;
     use crate::sample;
-    use fairlead_server::machine::State;
     use hickory_proto::op::{Edns, Message, Query as WireQuery};
     use hickory_proto::rr::{Name, RecordType};
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -274,7 +273,7 @@ mod tests {
     }
 
     impl Served {
-        async fn start(config: Config, state: State) -> Self {
+        async fn start(config: Config, state: sample::Cluster) -> Self {
             let quorum = Arc::new(AtomicBool::new(true));
             let reads = Arc::new(AtomicU32::new(0));
             let snapshot = sample::snapshot(state);
@@ -407,7 +406,7 @@ mod tests {
 
     #[tokio::test]
     async fn servfail_before_cluster_is_initialized() {
-        let served = Served::start(loopback(), State::default()).await;
+        let served = Served::start(loopback(), sample::Cluster::default()).await;
         assert_eq!(served.udp(WEB).await.metadata.response_code, ResponseCode::ServFail);
         served.end().await;
     }
@@ -466,8 +465,10 @@ mod tests {
 
     #[tokio::test]
     async fn rejects_invalid_zone() {
-        let (read, local): (ReadFn, LocalFn) =
-            (Arc::new(|| Box::pin(std::future::pending())), Arc::new(|| Some(sample::snapshot(State::default()))));
+        let (read, local): (ReadFn, LocalFn) = (
+            Arc::new(|| Box::pin(std::future::pending())),
+            Arc::new(|| Some(sample::snapshot(sample::Cluster::default()))),
+        );
         let config = Config { zone: "no zone".into(), ..loopback() };
         assert!(matches!(Server::open(&config, read, local), Err(DnsError::Zone(_))));
     }

@@ -51,9 +51,7 @@ pub(super) fn delete(draft: &mut Draft<'_>, delete: &Delete) -> Result<Done, Rej
             check_not_from_slices(draft, &current)?;
             Ok(begin(draft, &current, delete.grace_period_seconds))
         }
-        Kind::Node | Kind::Pod | Kind::Service | Kind::Event | Kind::EndpointSlice | Kind::Unspecified => {
-            Ok(begin(draft, &current, delete.grace_period_seconds))
-        }
+        _ => Ok(begin(draft, &current, delete.grace_period_seconds)),
     }
 }
 
@@ -73,7 +71,7 @@ fn missing(state: &State, key: &Key) -> Rejection {
 }
 
 /// Checks the UID and revision preconditions of a deletion. An empty UID and revision 0 match any object.
-pub(crate) fn check_expected((uid, revision): (&str, u64), key: &Key, current: &ObjectRef) -> Result<(), Rejection> {
+pub fn check_expected((uid, revision): (&str, u64), key: &Key, current: &ObjectRef) -> Result<(), Rejection> {
     let metadata = current.metadata();
     if !uid.is_empty() && uid != metadata.uid {
         let why = format!("Precondition failed: UID in precondition: {uid}, UID in object meta: {}", metadata.uid);

@@ -236,7 +236,7 @@ impl History {
     ///
     /// # Errors
     /// Returns [`HistoryError`] unless the records follow `compacted` without a gap and each has an object.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "fixtures"))]
     pub fn from_records(compacted: u64, records: impl IntoIterator<Item = StoredEvent>) -> Result<Self, HistoryError> {
         let mut restoring = Restoring::new(compacted);
         for record in records {

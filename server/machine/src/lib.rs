@@ -28,7 +28,7 @@ mod packed;
 mod put;
 pub mod ranges;
 mod readdress;
-pub(crate) mod records;
+mod records;
 pub mod reservations;
 mod service;
 pub mod slices;
@@ -36,16 +36,19 @@ mod state;
 mod transaction;
 pub mod version;
 
+#[cfg(any(test, feature = "fixtures"))]
+#[allow(missing_docs, clippy::expect_used, clippy::new_without_default, clippy::panic, clippy::unwrap_used)]
+pub mod fixtures;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
 pub use conflicts::{ADDRESS_CONFLICT, CIDR_CONFLICT, IPV6_CONFLICT};
-pub(crate) use delete::check_expected;
-pub(crate) use outcome::modified;
+pub use delete::check_expected;
+pub use outcome::modified;
 pub use packed::{Held, Packed, is_kept_whole};
 use records::Loading;
 pub use records::{DecodeError, FORMAT_VERSION};
-pub(crate) use service::is_headless;
+pub use service::is_headless;
 pub use state::{Settings, State};
 pub use version::MACHINE_VERSION;
 

@@ -22,7 +22,7 @@ pub(super) fn already_exists(key: &Key) -> Rejection {
 }
 
 /// Returns the conflict for an object that changed after the client read it.
-pub(crate) fn modified(key: &Key) -> Rejection {
+pub fn modified(key: &Key) -> Rejection {
     conflict(key, "the object has been modified; please apply your changes to the latest version and try again")
 }
 

@@ -89,7 +89,7 @@ fn create(draft: &mut Draft<'_>, key: &Key, mut object: Object) -> Result<Done, 
     if let Some(metadata) = object.metadata_mut() {
         metadata.namespace.clone_from(&key.namespace);
         metadata.creation_timestamp = draft.now();
-        metadata.generation = i64::from(has_spec(key.kind));
+        metadata.generation = i64::from(key.kind.info().has_generation);
         metadata.revision = 0;
         metadata.deletion_timestamp.clear();
         metadata.deletion_grace_period_seconds = None;
@@ -285,13 +285,6 @@ fn new_finalizers(object: &Object, current: &Object) -> Vec<Invalid> {
     let detail =
         format!("no new finalizers can be added if the object is being deleted, found new finalizers {added:?}");
     vec![Invalid::forbidden("metadata.finalizers", &detail)]
-}
-
-fn has_spec(kind: Kind) -> bool {
-    match kind {
-        Kind::Node | Kind::Pod | Kind::Service | Kind::EndpointSlice => true,
-        Kind::Namespace | Kind::Endpoints | Kind::Event | Kind::Unspecified => false,
-    }
 }
 
 fn spec_changed(new: &Object, old: &Object) -> bool {

@@ -95,8 +95,8 @@ pub(super) fn of_overlaps(overlaps: &[HostNetwork]) -> Networks {
     overlaps.iter().filter_map(|one| Some(((host::network(one)?, one.resolver), one.description.clone()))).collect()
 }
 
-#[cfg(test)]
-mod tests {
+#[cfg(any(test, feature = "fixtures"))]
+mod fixtures {
     impl super::Reservations {
         /// Lists every entry, for comparison with a rebuilt index.
         pub(crate) fn listed(&self) -> String {

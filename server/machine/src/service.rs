@@ -109,7 +109,7 @@ fn allocates_node_ports(spec: &ServiceSpec) -> bool {
 }
 
 /// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
-pub(crate) fn is_headless(spec: &ServiceSpec) -> bool {
+pub fn is_headless(spec: &ServiceSpec) -> bool {
     spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
 }
 

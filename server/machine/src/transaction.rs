@@ -85,13 +85,7 @@ impl<'a> Draft<'a> {
         match &mut object.kind {
             Some(object::Kind::Pod(pod)) => conflicts::mark_pod(self.state, pod, &self.now()),
             Some(object::Kind::Node(node)) => conflicts::mark_node(self.state, node, &self.now()),
-            Some(
-                object::Kind::Namespace(_)
-                | object::Kind::Service(_)
-                | object::Kind::Endpoints(_)
-                | object::Kind::Event(_)
-                | object::Kind::EndpointSlice(_),
-            ) => {}
+            Some(_) => {}
             None => return None,
         }
         self.store(object)
@@ -192,7 +186,7 @@ impl<'a> Draft<'a> {
             Kind::Endpoints if new.is_none() && self.has_slices(&change.key) => {
                 self.mark_endpoints(&change.key.namespace, &change.key.name);
             }
-            Kind::Namespace | Kind::Endpoints | Kind::Event | Kind::Unspecified => {}
+            _ => {}
         }
         if new.is_none() && change.key.kind.is_namespaced() {
             self.stale.namespaces.insert(change.key.namespace.clone());

@@ -5,19 +5,19 @@ use crate::api::guard::caller;
 use crate::api::history;
 use crate::api::watch::events;
 use crate::cluster::Nodes;
-use crate::machine::{MACHINE_VERSION, Snapshot, State, is_headless};
+use crate::cluster::local_dataplane;
+use crate::machine::{Snapshot, State, is_headless};
 use crate::raft::Consensus;
 use crate::raft::membership::why_lost;
-use crate::runtime::time::now_ms;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::host::stored_report;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{
-    DataplaneQuery, DataplaneRequest, DataplaneResponse, Endpoint, HeadlessService, HistoryEvent, HistoryRequest,
-    HistoryResponse, Kind, MemberStatus, NodeDataplane, NodeProgress, StatusRequest, StatusResponse,
-    WaitProgrammedRequest, WaitProgrammedResponse, cluster_server,
+    DataplaneRequest, DataplaneResponse, Endpoint, HeadlessService, HistoryEvent, HistoryRequest, HistoryResponse,
+    Kind, MemberStatus, NodeProgress, StatusRequest, StatusResponse, WaitProgrammedRequest, WaitProgrammedResponse,
+    cluster_server,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;

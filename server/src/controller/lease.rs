@@ -9,11 +9,12 @@
 
 use crate::raft::Consensus;
 use crate::raft::proposer::Writer;
+use crate::runtime::alarms::Alarms;
 use crate::sync::node_progress::{Board, Word};
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, command};
 use fairlead_proto::mutant::{self, Mutant};
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 

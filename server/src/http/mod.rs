@@ -4,9 +4,11 @@ pub mod prometheus_sd;
 
 use crate::pki::Identity;
 use crate::raft::Consensus;
+use crate::runtime::metrics::RenderMetrics;
 use crate::transport::connection_limit::{self, Seats};
 use crate::transport::listener::Caller;
 use crate::transport::listener::HttpListener;
+use crate::transport::{KEEPALIVE, MAX_HEADERS};
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
@@ -17,7 +19,6 @@ use axum::{Extension, Router};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

@@ -44,6 +44,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, Response, header};
 use axum::{Extension, Router};
 use fairlead_kube::accept::{Endpoint, Wanted};
+use fairlead_kube::{accept, fields, patch};
 use fairlead_proto::manifest::Noted;
 use futures::StreamExt as _;
 use http_body::Frame;

@@ -36,16 +36,10 @@ impl View {
     /// Returns the view for a resource, or `None` if the resource is not backed by stored objects.
     #[must_use]
     pub fn of(resource: &kinds::Kind) -> Option<Self> {
-        match (resource.group, resource.plural) {
-            ("", "namespaces") => Some(Self::Own(Kind::Namespace)),
-            ("", "nodes") => Some(Self::Own(Kind::Node)),
-            ("", "pods") => Some(Self::Own(Kind::Pod)),
-            ("", "services") => Some(Self::Own(Kind::Service)),
-            ("", "endpoints") => Some(Self::Own(Kind::Endpoints)),
-            ("", "events") => Some(Self::Own(Kind::Event)),
-            ("discovery.k8s.io", "endpointslices") => Some(Self::Slices),
-            ("networking.k8s.io", "ipaddresses") => Some(Self::Addresses),
-            _ => None,
+        match resource.stored() {
+            Some(Kind::EndpointSlice) => Some(Self::Slices),
+            Some(kind) => Some(Self::Own(kind)),
+            None => (resource.plural == "ipaddresses").then_some(Self::Addresses),
         }
     }
 
@@ -80,13 +74,8 @@ impl View {
     #[must_use]
     pub fn table(self) -> Of {
         match self {
-            Self::Own(Kind::Namespace | Kind::Unspecified) => Of::Namespace,
-            Self::Own(Kind::Node) => Of::Node,
-            Self::Own(Kind::Pod) => Of::Pod,
-            Self::Own(Kind::Service) => Of::Service,
-            Self::Own(Kind::Endpoints) => Of::Endpoints,
-            Self::Own(Kind::Event) => Of::Event,
-            Self::Own(Kind::EndpointSlice) | Self::Slices => Of::EndpointSlice,
+            Self::Own(kind) => Of::stored(kind),
+            Self::Slices => Of::EndpointSlice,
             Self::Addresses => Of::IpAddress,
         }
     }

@@ -9,6 +9,7 @@
 use crate::machine::State;
 use crate::machine::access::AUTHORITIES;
 use crate::pki::Purpose;
+use crate::pki::authority::authorities;
 use crate::pki::authority::{self, SignError, Subject};
 use crate::pki::files::Folder;
 use crate::pki::identity::ADMINS;

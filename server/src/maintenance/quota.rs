@@ -9,7 +9,6 @@
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -224,11 +223,5 @@ mod tests {
         four.voters.insert("n4".into(), Some(1));
         assert!(judge(LIMITS, &four, &none).refuse.is_some());
         assert_eq!(judge(LIMITS, &Seen::default(), &none), none, "no voters are known yet");
-    }
-
-    #[test]
-    fn reports_free_disk_space() {
-        assert!(free(Path::new("/")).unwrap() > 0);
-        assert!(free(Path::new("/nowhere/at/all")).is_err());
     }
 }

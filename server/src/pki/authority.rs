@@ -4,13 +4,17 @@
 //! (CSR), plus the DNS names and IP addresses for a server. This module performs no IO: keys are random and the time is
 //! a parameter.
 
+use crate::machine::State;
+use crate::machine::access::AUTHORITIES;
 use crate::pki::identity::{MEMBER_PREFIX, MEMBERS, NODE_PREFIX, NODES};
 use fairlead_proto::internal::v1::Authority;
+use fairlead_proto::internal::v1::{AccessRecord, access_record};
 use fairlead_proto::tls::SERVER_NAME;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType,
 };
+use std::sync::Arc;
 use std::time::Duration;
 use time::OffsetDateTime;
 

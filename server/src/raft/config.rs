@@ -1,5 +1,9 @@
 //! Derives openraft's configuration from the server's.
 
+use crate::raft::ConsensusConfig;
+use fairlead_proto::mutant::{self, Mutant};
+use openraft::SnapshotPolicy;
+
 /// Builds the openraft configuration. Elections are disabled on a rejoining member.
 pub(super) fn raft_config(config: &ConsensusConfig, returning: bool) -> Result<openraft::Config, String> {
     let raft = openraft::Config {

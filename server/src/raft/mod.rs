@@ -25,8 +25,8 @@ pub use service::PeerApi;
 pub use start::{ConsensusConfig, StartError};
 
 use crate::machine::Snapshot;
-use crate::maintenance::quota;
 use crate::runtime::trace_contexts::Traced;
+use crate::storage::disk;
 use crate::storage::log_size::LogSize;
 use crate::storage::raft_types::TypeConfig;
 use crate::storage::{Held, Published, StateMachine};
@@ -267,7 +267,7 @@ impl Consensus {
     /// Returns the free bytes on the data directory's file system, or `None` if they cannot be determined.
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
-        quota::free(&self.inner.data_dir).ok()
+        disk::free(&self.inner.data_dir).ok()
     }
 
     /// Returns the fatal failure that stopped this member, if any.

@@ -9,7 +9,6 @@ use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE;
 use fairlead_proto::internal::v1::{PeerHeader, peer_client::PeerClient};
 use fairlead_proto::tls::Transport;
-use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

@@ -3,9 +3,9 @@
 
 use crate::pki::Identity;
 use crate::raft::{Consensus, ProposeError};
-use fairlead_proto::internal::v1::{Command, Entry, Outcome, command};
+use crate::runtime::time::stamp;
+use fairlead_proto::internal::v1::{Entry, Outcome, command};
 use fairlead_proto::v1::RequestId;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Proposes commands to Raft.
 #[derive(Clone)]

@@ -5,6 +5,7 @@ use crate::controller::consistency_check;
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::stamp;
+use crate::storage::raft_types;
 use crate::transport::listener::{Port, Security, connections};
 use fairlead_proto::internal::v1::{self as wire, command};
 use fairlead_proto::tls::Transport;
@@ -63,7 +64,7 @@ async fn accepted_connections_set_tcp_nodelay() {
 }
 
 fn member(name: &str) -> command::Kind {
-    let member = Some(Member { id: types::member_id(name), name: name.into(), ..Member::default() });
+    let member = Some(Member { id: raft_types::member_id(name), name: name.into(), ..Member::default() });
     command::Kind::SetMember(wire::SetMember { member, join: false })
 }
 
@@ -240,10 +241,10 @@ async fn rejects_invalid_peer_requests_as_not_proposed() {
     consensus.shutdown().await;
 }
 
-fn known(list: &[(&str, &str)]) -> BTreeMap<u64, types::MemberAddress> {
+fn known(list: &[(&str, &str)]) -> BTreeMap<u64, raft_types::MemberAddress> {
     let member = |(name, address): &(&str, &str)| {
-        let peer = types::MemberAddress { name: (*name).into(), peer_address: (*address).into() };
-        (types::member_id(name), peer)
+        let peer = raft_types::MemberAddress { name: (*name).into(), peer_address: (*address).into() };
+        (raft_types::member_id(name), peer)
     };
     list.iter().map(member).collect()
 }
@@ -251,9 +252,9 @@ fn known(list: &[(&str, &str)]) -> BTreeMap<u64, types::MemberAddress> {
 #[tokio::test]
 async fn sender_must_match_certificate() {
     let list = || known(&[("n1", "127.0.0.1:1"), ("n2", "127.0.0.1:2")]);
-    let own = types::member_id("n1");
+    let own = raft_types::member_id("n1");
     let peers = Peers::new(own, ("x".into(), &Transport::plain()), list()).unwrap();
-    let sent = Peers::new(types::member_id("n2"), ("x".into(), &Transport::plain()), list()).unwrap().header(own);
+    let sent = Peers::new(raft_types::member_id("n2"), ("x".into(), &Transport::plain()), list()).unwrap().header(own);
     let user = Identity::user("n2", vec!["fairlead:admins".into()]);
     for (caller, taken) in [
         (Identity::Member("n2".into()), true),
@@ -276,7 +277,7 @@ fn forwarder(address: &str) -> Forwarder {
 
 #[tokio::test]
 async fn only_unsent_writes_are_reported_as_not_proposed() {
-    let (leader, entry) = (types::member_id("n2"), types::Logged::from(stamp(member("n3"), None)));
+    let (leader, entry) = (raft_types::member_id("n2"), raft_types::Logged::from(stamp(member("n3"), None)));
     let stranger = forwarder("127.0.0.1:1").propose(5, entry.clone()).await;
     assert!(matches!(stranger, Err(ProposeError::NotProposed(_))), "{stranger:?}");
     // Nothing listens on this port.
@@ -394,7 +395,7 @@ async fn machine_version_rises_after_last_member_upgrades() {
     for consensus in &members[..2] {
         tokio::spawn(crate::controller::version::run(consensus.clone(), cancel.clone()));
     }
-    let old = types::member_id("n2");
+    let old = raft_types::member_id("n2");
     let version = || members[0].local().state.machine_version();
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     let drain = command::Kind::SetDrained(wire::SetDrained { id: members[0].inner.id, drained: true });

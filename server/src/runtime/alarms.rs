@@ -1,5 +1,8 @@
 //! Alarms: conditions that need an operator, shown by `fairlead status` and in metrics.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
 /// The names of all alarms.
 pub const ALARMS: &[&str] = &["audit", "backup", "disk", "divergence", "mass-failure", "space", "twins"];
 

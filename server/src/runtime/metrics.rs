@@ -1,5 +1,7 @@
 //! Support for recording and rendering metrics. `crate::metrics` lists them.
 
+use std::sync::Arc;
+
 /// Caches a metric handle in a static, so that hot paths (each write, event or delta) look it up only once.
 macro_rules! kept {
     ($kind:ident = $lookup:expr) => {{

@@ -2,6 +2,6 @@
 
 pub mod alarms;
 pub mod metrics;
-mod poll_on_wake;
+pub(crate) mod poll_on_wake;
 pub mod time;
 pub mod trace_contexts;

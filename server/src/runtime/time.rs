@@ -1,5 +1,9 @@
 //! Wall-clock time. The proposer stamps each entry, so `apply` never reads a clock.
 
+use fairlead_proto::internal::v1::{Command, Entry, command};
+use fairlead_proto::v1::RequestId;
+use std::time::{SystemTime, UNIX_EPOCH};
+
 /// Wraps a command in an [`Entry`] with this server's current time.
 #[must_use]
 pub fn stamp(command: command::Kind, request_id: Option<RequestId>) -> Entry {

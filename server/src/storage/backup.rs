@@ -5,8 +5,8 @@
 //! Its revision jumps far ahead and all history is compacted, so watchers and agents resynchronize and never go back in
 //! time.
 
+use crate::machine::DecodeError;
 use crate::machine::Snapshot;
-use crate::machine::records::DecodeError;
 use crate::pki::Purpose;
 use crate::pki::authority::authorities;
 use crate::pki::files::Folder;

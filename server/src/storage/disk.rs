@@ -1,5 +1,7 @@
 //! Free space on the file system of the data directory.
 
+use std::path::Path;
+
 /// Returns the bytes available to this process on the file system that contains `path`.
 ///
 /// # Errors
@@ -7,4 +9,15 @@
 pub fn free(path: &Path) -> std::io::Result<u64> {
     let stat = nix::sys::statvfs::statvfs(path)?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_free_space_of_existing_paths_only() {
+        assert!(free(Path::new("/")).unwrap() > 0);
+        assert!(free(Path::new("/nowhere/at/all")).is_err());
+    }
 }

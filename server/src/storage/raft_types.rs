@@ -1,9 +1,6 @@
 //! openraft type parameters and configuration.
 
-use crate::raft::ConsensusConfig;
 use fairlead_proto::internal::v1::{Entry as LoggedEntry, Outcome};
-use fairlead_proto::mutant::{self, Mutant};
-use openraft::SnapshotPolicy;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use sha2::{Digest as _, Sha256};

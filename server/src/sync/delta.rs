@@ -276,7 +276,7 @@ pub(super) fn shared_delta(state: &State, changed: &Changed) -> SharedDelta {
                     delta.nodes.push((old, new));
                 }
             }
-            Kind::Pod | Kind::Namespace | Kind::Event | Kind::EndpointSlice | Kind::Unspecified => {}
+            _ => {}
         }
     }
     for name in names {

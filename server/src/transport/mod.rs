@@ -5,6 +5,8 @@ pub mod grpc;
 pub mod listener;
 pub mod trace_layer;
 
+use std::time::Duration;
+
 /// Idle time after which a client is sent an HTTP/2 ping, and also the timeout for its reply.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 

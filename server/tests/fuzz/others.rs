@@ -35,9 +35,13 @@ fn dns_messages() {
     );
     let zone = Zone::new("cluster.local", 5).unwrap();
     let law = |input: &[u8]| {
-        let state = &snapshot.state;
-        let views =
-            [View::Fresh(state), View::Stale(state), View::Nothing(Lack::NoQuorum), View::Nothing(Lack::Overload)];
+        let source = fairlead_server::dns::zone_source(std::sync::Arc::new(snapshot.clone()));
+        let views = [
+            View::Fresh(source.as_ref()),
+            View::Stale(source.as_ref()),
+            View::Nothing(Lack::NoQuorum),
+            View::Nothing(Lack::Overload),
+        ];
         let said =
             [Protocol::Udp, Protocol::Tcp].map(|protocol| views.map(|view| dns_law(&zone, (view, protocol), input)));
         said.map(|said| said.join(" ")).join(" ")

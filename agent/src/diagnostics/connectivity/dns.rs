@@ -1,73 +1,61 @@
-//! DNS messages, as far as a client needs them who asks one question (RFC 1035, RFC 2782, RFC 6891). Pure, and total: no
-//! bytes make it fail in any other way than by `None`.
+//! Encodes the DNS queries of a connectivity test and decodes their responses. Pure.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query};
+use hickory_proto::rr::{Name, RData, RecordType};
+use std::net::IpAddr;
 
-/// Bytes that an answer may have (EDNS).
+/// The largest response that a query asks for through EDNS, in bytes.
 pub const PAYLOAD: u16 = 1_232;
-const HEADER: usize = 12;
-const RECURSION_DESIRED: u8 = 1;
-/// Internet.
-const CLASS: u16 = 1;
-const OPT: u16 = 41;
-/// Jumps and labels that one name may take.
-const PARTS: usize = 128;
 
-/// What is asked for, by its number.
+/// The record type of a query, with its number on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// IPv4 addresses.
     A = 1,
-    /// The zone.
+    /// The zone's start of authority.
     Soa = 6,
     /// The name of an address.
     Ptr = 12,
     /// IPv6 addresses.
     Aaaa = 28,
-    /// Ports and where they are.
+    /// Ports and their hosts.
     Srv = 33,
 }
 
 impl Kind {
-    /// As it is written.
+    /// Returns the type's mnemonic, such as `AAAA`.
     #[must_use]
     pub fn name(self) -> &'static str {
-        match self {
-            Self::A => "A",
-            Self::Soa => "SOA",
-            Self::Ptr => "PTR",
-            Self::Aaaa => "AAAA",
-            Self::Srv => "SRV",
-        }
+        RecordType::from(self as u16).into()
     }
 }
 
-/// One answer.
+/// The data of an answer record. Names are in lower case, without the trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
-    /// A or AAAA.
+    /// The address of an A or AAAA record.
     Address(IpAddr),
-    /// PTR.
+    /// The target of a PTR record.
     Name(String),
-    /// SRV: port and target.
+    /// The port and target of an SRV record.
     Service(u16, String),
-    /// SOA: the zone's serial number.
+    /// The serial number of an SOA record.
     Serial(u32),
 }
 
-/// What a server says.
+/// A decoded DNS response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Reply {
-    /// 0: fine, 2: SERVFAIL, 3: NXDOMAIN, 5: REFUSED.
+    /// The response code: 0 is NOERROR, 2 SERVFAIL, 3 NXDOMAIN and 5 REFUSED.
     pub code: u8,
-    /// There is more than fits.
+    /// Whether the server truncated the response.
     pub truncated: bool,
-    /// The answers, of the kinds that are known here.
+    /// The answer records of the types in [`Kind`].
     pub records: Vec<Record>,
 }
 
 impl Reply {
-    /// The code in words.
+    /// Returns the mnemonic of the response code.
     #[must_use]
     pub fn code_name(&self) -> String {
         match self.code {
@@ -80,115 +68,49 @@ impl Reply {
     }
 }
 
-/// A question, as it is sent; `None`: that is no name.
+/// Encodes a query. Returns `None` if `name` is not a valid domain name.
 #[must_use]
 pub fn question(id: u16, name: &str, kind: Kind) -> Option<Vec<u8>> {
-    let mut out = Vec::with_capacity(64);
-    out.extend_from_slice(&id.to_be_bytes());
-    out.extend_from_slice(&[RECURSION_DESIRED, 0]);
-    for count in [1_u16, 0, 0, 1] {
-        out.extend_from_slice(&count.to_be_bytes());
-    }
-    let name = name.trim_end_matches('.');
-    for label in name.split('.').filter(|_| !name.is_empty()) {
-        let length = u8::try_from(label.len()).ok().filter(|length| (1..64).contains(length))?;
-        out.push(length);
-        out.extend_from_slice(label.as_bytes());
-    }
-    out.push(0);
-    if out.len() > HEADER + 255 {
-        return None;
-    }
-    out.extend_from_slice(&(kind as u16).to_be_bytes());
-    out.extend_from_slice(&CLASS.to_be_bytes());
-    // The root, OPT, how much may come back, no flags, no options.
-    out.push(0);
-    out.extend_from_slice(&OPT.to_be_bytes());
-    out.extend_from_slice(&PAYLOAD.to_be_bytes());
-    out.extend_from_slice(&[0; 6]);
-    Some(out)
+    let name = match name.trim_end_matches('.') {
+        "" => Name::root(),
+        name => Name::from_labels(name.split('.').map(str::as_bytes)).ok()?,
+    };
+    let mut message = Message::new(id, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(name, RecordType::from(kind as u16)));
+    message.edns.insert(Edns::new()).set_max_payload(PAYLOAD);
+    message.to_vec().ok()
 }
 
-/// Reads the reply to a question; `None`: it is not that, or garbage.
+/// Decodes the response to the query with this `id`. Returns `None` for any other message, and for malformed bytes.
 #[must_use]
 pub fn reply(id: u16, bytes: &[u8]) -> Option<Reply> {
-    let is_reply = bytes.get(2)? & 0x80 != 0;
-    if number(bytes, 0)? != id || !is_reply {
+    let message = Message::from_vec(bytes).ok()?;
+    let metadata = message.metadata;
+    if metadata.id != id || metadata.message_type != MessageType::Response {
         return None;
     }
-    let mut at = HEADER;
-    for _ in 0..number(bytes, 4)? {
-        at = read_name(bytes, at)?.1 + 4;
-    }
-    let mut records = Vec::new();
-    for _ in 0..number(bytes, 6)? {
-        let (_, after) = read_name(bytes, at)?;
-        let (kind, length) = (number(bytes, after)?, usize::from(number(bytes, after + 8)?));
-        let start = after + 10;
-        let body = bytes.get(start..start + length)?;
-        records.extend(record(bytes, kind, (start, body)));
-        at = start + length;
-    }
-    Some(Reply { code: bytes.get(3)? & 0x0f, truncated: bytes.get(2)? & 0x02 != 0, records })
+    let records = message.answers.iter().filter_map(|answer| to_record(&answer.data)).collect();
+    Some(Reply { code: metadata.response_code.low(), truncated: metadata.truncation, records })
 }
 
-fn record(bytes: &[u8], kind: u16, (start, body): (usize, &[u8])) -> Option<Record> {
-    match kind {
-        1 => Some(Record::Address(Ipv4Addr::from(<[u8; 4]>::try_from(body).ok()?).into())),
-        28 => Some(Record::Address(Ipv6Addr::from(<[u8; 16]>::try_from(body).ok()?).into())),
-        12 => Some(Record::Name(read_name(bytes, start)?.0)),
-        33 => Some(Record::Service(number(bytes, start + 4)?, read_name(bytes, start + 6)?.0)),
-        6 => {
-            let (_, after) = read_name(bytes, start)?;
-            let (_, after) = read_name(bytes, after)?;
-            let serial = bytes.get(after..after + 4)?.try_into().ok()?;
-            Some(Record::Serial(u32::from_be_bytes(serial)))
-        }
-        _ => None,
+fn to_record(data: &RData) -> Option<Record> {
+    match data {
+        RData::PTR(target) => Some(Record::Name(to_text(target))),
+        RData::SRV(srv) => Some(Record::Service(srv.port, to_text(&srv.target))),
+        RData::SOA(soa) => Some(Record::Serial(soa.serial)),
+        other => other.ip_addr().map(Record::Address),
     }
 }
 
-fn number(bytes: &[u8], at: usize) -> Option<u16> {
-    Some(u16::from_be_bytes(bytes.get(at..at.checked_add(2)?)?.try_into().ok()?))
+fn to_text(name: &Name) -> String {
+    name.iter().map(|label| String::from_utf8_lossy(label).to_lowercase()).collect::<Vec<_>>().join(".")
 }
 
-/// A name in lower case without its last dot, and where it ends.
-fn read_name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let mut labels: Vec<String> = Vec::new();
-    let mut end = None;
-    for _ in 0..PARTS {
-        let length = usize::from(*bytes.get(at)?);
-        match length {
-            0 => return Some((labels.join("."), end.unwrap_or(at + 1))),
-            1..64 => {
-                let label = bytes.get(at + 1..at + 1 + length)?;
-                labels.push(String::from_utf8_lossy(label).to_lowercase());
-                at += 1 + length;
-            }
-            192.. => {
-                end = end.or(Some(at + 2));
-                at = usize::from(number(bytes, at)? & 0x3fff);
-            }
-            _ => return None,
-        }
-    }
-    None
-}
-
-/// The name under which an address is looked up.
+/// Returns the name of an address's PTR record.
 #[must_use]
 pub fn reverse(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => {
-            let [a, b, c, d] = address.octets();
-            format!("{d}.{c}.{b}.{a}.in-addr.arpa")
-        }
-        IpAddr::V6(address) => {
-            let nibbles = address.octets().into_iter().rev().flat_map(|byte| [byte & 15, byte >> 4]);
-            let nibbles: Vec<String> = nibbles.map(|nibble| format!("{nibble:x}")).collect();
-            format!("{}.ip6.arpa", nibbles.join("."))
-        }
-    }
+    to_text(&Name::from(address))
 }
 
 #[cfg(test)]
@@ -197,7 +119,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_question_is_as_rfc_1035_wants_it() {
+    fn encodes_query_as_in_rfc_1035() {
         let bytes = question(0x0102, "web.svc.", Kind::Srv).unwrap();
         assert_eq!(&bytes[..12], [1, 2, 1, 0, 0, 1, 0, 0, 0, 0, 0, 1]);
         assert_eq!(&bytes[12..25], b"\x03web\x03svc\x00\x00\x21\x00\x01");
@@ -209,34 +131,34 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_through_compression() {
+    fn decodes_compressed_names() {
         let mut bytes = vec![0, 9, 0x86, 0, 0, 1, 0, 3, 0, 0, 0, 0];
         bytes.extend(b"\x03Web\x01x\x00\x00\x01\x00\x01");
         bytes.extend(b"\xc0\x0c\x00\x01\x00\x01\x00\x00\x00\x05\x00\x04\x0a\x60\x00\x0a");
         bytes.extend(b"\xc0\x0c\x00\x21\x00\x01\x00\x00\x00\x05\x00\x0a\x00\x00\x00\x64\x00\x50\x01a\xc0\x10");
         bytes.extend(b"\xc0\x0c\x00\x0c\x00\x01\x00\x00\x00\x05\x00\x02\xc0\x0c");
-        let read = reply(9, &bytes).unwrap();
-        assert_eq!((read.code, read.truncated, read.code_name().as_str()), (0, true, "NOERROR"));
+        let decoded = reply(9, &bytes).unwrap();
+        assert_eq!((decoded.code, decoded.truncated, decoded.code_name().as_str()), (0, true, "NOERROR"));
         assert_eq!(
-            read.records,
+            decoded.records,
             [
                 Record::Address("10.96.0.10".parse().unwrap()),
                 Record::Service(80, "a.x".into()),
                 Record::Name("web.x".into()),
             ]
         );
-        assert_eq!(reply(8, &bytes), None, "another question's");
+        assert_eq!(reply(8, &bytes), None, "the ID does not match");
     }
 
     #[test]
-    fn a_name_that_points_at_itself_is_garbage() {
+    fn rejects_compression_loop() {
         let mut bytes = vec![0, 9, 0x84, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         bytes.extend(b"\xc0\x0c\x00\x01\x00\x01");
         assert_eq!(reply(9, &bytes), None);
     }
 
     #[test]
-    fn addresses_are_looked_up_backwards() {
+    fn builds_reverse_names() {
         assert_eq!(reverse("10.96.0.1".parse().unwrap()), "1.0.96.10.in-addr.arpa");
         let six = reverse("2001:db8::1".parse().unwrap());
         assert!(six.starts_with("1.0.0.0.") && six.ends_with(".8.b.d.0.1.0.0.2.ip6.arpa"), "{six}");
@@ -244,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_that_comes_makes_it_fail(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = reply(0, &bytes);
             if bytes.len() > 3 {
                 (bytes[0], bytes[1], bytes[2]) = (0, 0, 0x84);

@@ -3,6 +3,7 @@
 //! A packet must be accepted by every table on its way, so an accept in Fairlead's own nftables table would not override a
 //! DROP policy in iptables. The chain is therefore in iptables' filter table, in all modes.
 
+use crate::plan::host::ACCEPT_CHAIN;
 use crate::plan::iptables::rule::service_flow_match;
 use std::fmt::Write as _;
 

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 pub struct Agent {
     /// Stops the agent when cancelled.
     pub cancel: CancellationToken,
-    task: tokio::task::JoinHandle<Result<(), fairlead_agent::error::AgentError>>,
+    task: tokio::task::JoinHandle<Result<(), fairlead_agent::AgentError>>,
 }
 
 impl Agent {

@@ -3,7 +3,7 @@
 use crate::client::check::host::{Skew, skew};
 use crate::client::check::{Section, topic};
 use crate::client::findings::Finding;
-use crate::options::duration::human;
+use crate::options::duration::format_millis;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
 use std::collections::BTreeMap;
 
@@ -283,7 +283,7 @@ fn certificate(one: &Certificate, now_s: i64) -> Finding {
                  certificate with `fairlead user create`"
         }
     };
-    let text = format!("{}: expires in {}", one.of, human(left.saturating_mul(1_000)));
+    let text = format!("{}: expires in {}", one.of, format_millis(left.saturating_mul(1_000)));
     match left {
         ..=0 => Finding::wrong(format!("{}: expired", one.of), hint).see(topic::CERTIFICATES),
         left if left <= soon => Finding::warn(text, hint).see(topic::CERTIFICATES),

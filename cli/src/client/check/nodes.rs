@@ -2,7 +2,7 @@
 
 use crate::client::check::{Section, conditions, topic};
 use crate::client::findings::{Finding, any_wrong};
-use crate::options::duration::human;
+use crate::options::duration::format_millis;
 use fairlead_proto::v1::{NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
 
@@ -54,7 +54,7 @@ pub fn judge(status: &StatusResponse, revision: u64, kernels: &[NodeDataplane]) 
 
 fn findings(node: &NodeProgress, revision: u64, kernel: Option<&NodeDataplane>) -> Vec<Finding> {
     let Some(kernel) = kernel else {
-        let silent = human(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
+        let silent = format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX));
         let text = if node.server.is_empty() {
             "the agent is not connected to any server".to_owned()
         } else {

@@ -5,7 +5,7 @@ use crate::client::kinds::ALL;
 use crate::client::output::{json_text, print, yaml};
 use crate::client::table::Aligner;
 use crate::options::Global;
-use clap::{Args, CommandFactory as _, ValueEnum};
+use clap::{Args, ValueEnum};
 use serde_json::json;
 
 /// Flags of `api-resources`.
@@ -58,9 +58,8 @@ pub fn api_resources(args: &ApiResourcesArgs) -> Result<(), Failure> {
 }
 
 fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
-    let matching = ALL
-        .into_iter()
-        .filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
+    let matching =
+        ALL.iter().filter(|resource| args.namespaced.is_none_or(|namespaced| namespaced == resource.is_namespaced()));
     let wide = match args.output.as_deref() {
         None | Some("") => false,
         Some("wide") => true,
@@ -78,7 +77,7 @@ fn resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
     rows.extend(matching.map(|resource| {
         vec![
             resource.plural.to_owned(),
-            resource.short.to_owned(),
+            resource.short_name().to_owned(),
             resource.api_version(),
             resource.is_namespaced().to_string(),
             resource.title.to_owned(),
@@ -131,9 +130,8 @@ async fn ask(global: &Global) -> Result<String, Failure> {
 ///
 /// # Errors
 /// Fails if standard output cannot be written.
-pub fn completion(args: &CompletionArgs) -> Result<(), Failure> {
+pub fn completion(args: &CompletionArgs, mut command: clap::Command) -> Result<(), Failure> {
     use clap_complete::{generate, shells};
-    let mut command = crate::Cli::command();
     let mut script = Vec::new();
     match args.shell {
         Shell::Bash => generate(shells::Bash, &mut command, "fairlead", &mut script),

@@ -5,8 +5,8 @@ use crate::client::check::{Section, ask, cluster, count, host, host_facts, nodes
 use crate::client::failure::Failure;
 use crate::client::findings::{Level, TextOrJson};
 use crate::client::output::print;
-use crate::daemon::server;
 use crate::options::Global;
+use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::{Args, ValueEnum};
 use fairlead_proto::v1::{DataplaneRequest, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
@@ -103,13 +103,13 @@ fn service_range(args: &CheckArgs, status: Option<&StatusResponse>) -> Result<(C
     let (ranges, origin) = match (args.service_cidr, of_cluster) {
         (Some(given), _) => (Some(given), "from --service-cidr"),
         (None, Some(of_cluster)) => return Ok((of_cluster, "the cluster's")),
-        (None, None) => match server::configured_service_cidr() {
+        (None, None) => match configured_service_cidr() {
             Ok(Some(configured)) => (Some(configured), "from this host's server settings"),
             Ok(None) => (None, "the default"),
             Err(_) => (None, "the default; this host's server settings are unreadable or invalid"),
         },
     };
-    Ok((server::service_cidr(ranges).map_err(|error| Failure::local(error.to_string()))?, origin))
+    Ok((service_cidr(ranges).map_err(|error| Failure::local(error.to_string()))?, origin))
 }
 
 async fn the_cluster(global: &Global) -> Result<(Vec<Section>, Vec<Value>), Failure> {

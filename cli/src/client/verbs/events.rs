@@ -55,7 +55,7 @@ pub async fn run(global: &Global, args: &EventsArgs) -> Result<(), Failure> {
         None => session.namespace.clone(),
     };
     let mut last = 0;
-    let mut beside = Beside::default();
+    let mut beside = TableContext::default();
     let mut printer = Printer { args, format, aligner: Aligner::default(), begun: false };
     loop {
         let mut events = session.events(&namespace, key.as_ref()).await?;
@@ -97,12 +97,12 @@ const BESIDE: usize = 4_096;
 /// These events change no object and so have no revision of their own. Several can arrive at the latest revision, so
 /// the revision does not show whether one is new.
 #[derive(Default)]
-struct Beside {
+struct TableContext {
     /// The time, node and message of each event.
     seen: BTreeSet<[String; 3]>,
 }
 
-impl Beside {
+impl TableContext {
     fn id(event: &HistoryEvent) -> Option<[String; 3]> {
         let node = event.key.as_ref().map(|key| key.name.clone()).unwrap_or_default();
         (event.reason == "DriftRepaired").then(|| [event.time.clone(), node, event.message.clone()])
@@ -234,7 +234,7 @@ mod tests {
     #[test]
     fn drift_events_are_deduplicated_by_content() {
         let drift = HistoryEvent { reason: "DriftRepaired".into(), ..event() };
-        let mut beside = Beside::default();
+        let mut beside = TableContext::default();
         assert!(beside.is_news(&drift) && !beside.is_news(&event()));
         beside.note(std::slice::from_ref(&drift));
         assert!(!beside.is_news(&drift));

@@ -8,7 +8,7 @@ use crate::client::files::Files;
 use crate::client::kinds::Resource;
 use crate::client::output::{Format, Shown, labels, pairs, print, text};
 use crate::client::table::Aligner;
-use crate::client::table::rows::{Beside, cells, columns};
+use crate::client::table::rows::{TableContext, cells, columns};
 use crate::client::targets::Targets;
 use crate::options::Global;
 use clap::Args;
@@ -197,9 +197,8 @@ impl<'a> Table<'a> {
             return Vec::new();
         }
         let mut titles: Vec<String> = if self.with_namespace() { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
-        titles.extend(
-            columns(self.resource).iter().filter(|(_, wide)| self.wide || !wide).map(|(title, _)| (*title).to_owned()),
-        );
+        titles
+            .extend(columns(self.resource).into_iter().filter(|(_, wide)| self.wide || !wide).map(|(title, _)| title));
         titles.extend(
             self.args.label_columns.iter().map(|label| label.rsplit('/').next().unwrap_or(label).to_uppercase()),
         );
@@ -210,7 +209,7 @@ impl<'a> Table<'a> {
     }
 
     /// Returns the row for one object.
-    pub fn row(&self, object: &Shown, beside: &Beside) -> Vec<String> {
+    pub fn row(&self, object: &Shown, beside: &TableContext) -> Vec<String> {
         let value = &object.value;
         let mut row =
             if self.with_namespace() { vec![text(value, "/metadata/namespace").to_owned()] } else { Vec::new() };
@@ -267,8 +266,8 @@ mod tests {
         };
         let mut table = Table::new(resource, &line.args, wide);
         let mut rows = table.header();
-        rows.push(table.row(&object("web", json!({"app": "web", "b": "c"})), &Beside::default()));
-        rows.push(table.row(&object("plain", json!({})), &Beside::default()));
+        rows.push(table.row(&object("web", json!({"app": "web", "b": "c"})), &TableContext::default()));
+        rows.push(table.row(&object("plain", json!({})), &TableContext::default()));
         table.aligner.render(&rows)
     }
 

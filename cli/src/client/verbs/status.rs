@@ -4,7 +4,7 @@ use crate::client::failure::Failure;
 use crate::client::output::{json_text, print, yaml};
 use crate::client::table::Aligner;
 use crate::options::Global;
-use crate::options::duration::human;
+use crate::options::duration::format_millis;
 use clap::Args;
 use fairlead_proto::v1::{MemberStatus, NodeProgress, StatusResponse};
 use serde_json::{Value, json};
@@ -120,7 +120,7 @@ fn table(status: &StatusResponse) -> String {
                 node.lag.to_string(),
                 node.mode.clone(),
                 node.server.clone(),
-                human(i64::try_from(node.silent_ms).unwrap_or(i64::MAX)),
+                format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX)),
                 node.version.clone(),
                 node.error.clone(),
             ]

@@ -17,7 +17,6 @@ const NSSWITCH_CONF: &str = "/etc/nsswitch.conf";
 
 /// Arguments of `fairlead dev exec`.
 #[derive(Args)]
-#[command(after_help = "Example:\n  fairlead dev exec curl http://echo.default.svc.cluster.local/")]
 pub struct ExecArgs {
     /// The command and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "COMMAND")]

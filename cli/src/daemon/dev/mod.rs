@@ -8,8 +8,10 @@ mod echo;
 mod exec;
 mod netns;
 
-use crate::daemon::{server, signals};
+use crate::daemon::signals;
+use crate::dev_discovery;
 use crate::options::Global;
+use crate::options::service_cidr::service_cidr;
 use crate::telemetry::Settings;
 use crate::{client, telemetry};
 use anyhow::Context as _;
@@ -157,7 +159,7 @@ async fn run(
     if let Some(netns) = &netns {
         dns_relay::start(netns, args.listen_dns)?;
     }
-    let announced = discovery::announce(&discovery::Instance { server: args.listen_grpc, netns });
+    let announced = dev_discovery::announce(&dev_discovery::Instance { server: args.listen_grpc, netns });
     let vip = tokio::select! {
         () = cancel.cancelled() => return Ok(()),
         seeded = seed(args, plane) => seeded?,
@@ -254,7 +256,7 @@ fn server_config(args: &DevArgs, data_dir: &Path) -> anyhow::Result<fairlead_ser
         advertise_grpc: None,
         advertise_https: None,
         initial_cluster: vec![(NAME.into(), peer.to_string())],
-        service_cidr: server::service_cidr(Some(args.service_cidr))?,
+        service_cidr: service_cidr(Some(args.service_cidr))?,
         node_ports: (30_000, 32_767),
         cluster_domain: CLUSTER_DOMAIN.into(),
         dns_stale: StalePolicy::ServeStale,

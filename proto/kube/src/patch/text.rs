@@ -22,7 +22,7 @@ pub(super) fn of_list(items: &[Value]) -> String {
 }
 
 /// Returns the name that Go's JSON decoder uses for the value's type.
-pub(in fairlead_server::kube) fn kind(value: &Value) -> &'static str {
+pub(crate) fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "bool",

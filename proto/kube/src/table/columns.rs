@@ -14,10 +14,21 @@ const fn wide(name: &'static str, description: &'static str) -> Column {
     Column { name, description, priority: 1 }
 }
 
-struct Column {
-    name: &'static str,
+/// A column of a table.
+#[derive(Debug)]
+pub struct Column {
+    /// The column's title.
+    pub name: &'static str,
     description: &'static str,
     priority: u8,
+}
+
+impl Column {
+    /// Returns true if clients show the column only with `-o wide`.
+    #[must_use]
+    pub fn is_wide(&self) -> bool {
+        self.priority > 0
+    }
 }
 
 const NAME: Column = narrow("Name", "Name of the object, unique among objects of its kind in its namespace.");
@@ -26,21 +37,7 @@ const AGE: Column = narrow("Age", "Time since the object was created.");
 /// Returns a table's `columnDefinitions`, in the same order as a row's cells.
 #[must_use]
 pub fn columns(of: Of) -> Value {
-    let between: &[Column] = match of {
-        Of::Namespace => &[NAME, narrow("Status", "Phase of the namespace."), AGE],
-        Of::Node => NODE,
-        Of::Pod => POD,
-        Of::Service => SERVICE,
-        Of::Endpoints => &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE],
-        Of::Event => EVENT,
-        Of::EndpointSlice => SLICE,
-        Of::Lease => &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE],
-        Of::ServiceCidr => &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE],
-        // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
-        // has one.
-        Of::IpAddress => &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE],
-    };
-    between
+    column_list(of)
         .iter()
         .map(|column| {
             let format = if column.name == NAME.name { "name" } else { "" };
@@ -53,6 +50,25 @@ pub fn columns(of: Of) -> Value {
             })
         })
         .collect()
+}
+
+/// Returns the columns of a table, in the order of a row's cells.
+#[must_use]
+pub fn column_list(of: Of) -> &'static [Column] {
+    match of {
+        Of::Namespace => const { &[NAME, narrow("Status", "Phase of the namespace."), AGE] },
+        Of::Node => NODE,
+        Of::Pod => POD,
+        Of::Service => SERVICE,
+        Of::Endpoints => const { &[NAME, narrow("Endpoints", "Addresses and ports of the ready endpoints."), AGE] },
+        Of::Event => EVENT,
+        Of::EndpointSlice => SLICE,
+        Of::Lease => const { &[NAME, narrow("Holder", "Identity of the lease's current holder."), AGE] },
+        Of::ServiceCidr => const { &[NAME, narrow("CIDRs", "IP ranges from which ClusterIPs are allocated."), AGE] },
+        // Kubernetes sends an age cell without a column, so kubectl hides it. We define the column, so that every cell
+        // has one.
+        Of::IpAddress => const { &[NAME, narrow("ParentRef", "Object that the address belongs to."), AGE] },
+    }
 }
 
 const NODE: &[Column] = &[

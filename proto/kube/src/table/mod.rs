@@ -13,10 +13,12 @@ mod node;
 mod pod;
 
 use crate::accept::Version;
+use fairlead_proto::v1::Kind;
 use serde_json::{Map, Value, json};
 
 pub use age::{age, human_duration};
-pub use columns::columns;
+pub use columns::{Column, column_list, columns};
+pub use node::roles;
 
 /// The kind of object that a table displays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,6 +43,22 @@ pub enum Of {
     ServiceCidr,
     /// IPAddresses.
     IpAddress,
+}
+
+impl Of {
+    /// Returns the table that shows objects of a stored kind.
+    #[must_use]
+    pub fn stored(kind: Kind) -> Self {
+        match kind {
+            Kind::Namespace | Kind::Unspecified => Self::Namespace,
+            Kind::Node => Self::Node,
+            Kind::Pod => Self::Pod,
+            Kind::Service => Self::Service,
+            Kind::Endpoints => Self::Endpoints,
+            Kind::Event => Self::Event,
+            Kind::EndpointSlice => Self::EndpointSlice,
+        }
+    }
 }
 
 /// How much of its object each row includes in addition to the cells (the `includeObject` parameter).

@@ -45,7 +45,9 @@ fn status(object: &Value) -> String {
     if closed { format!("{ready},SchedulingDisabled") } else { ready.to_owned() }
 }
 
-fn roles(object: &Value) -> String {
+/// Returns the sorted, comma-separated roles that a node's labels give it, or `<none>`.
+#[must_use]
+pub fn roles(object: &Value) -> String {
     let labels = object.pointer("/metadata/labels").and_then(Value::as_object);
     let role = |(key, value): (&'_ String, &'_ Value)| match key.strip_prefix(ROLE_PREFIX) {
         Some(role) => Some(role.to_owned()),

@@ -127,6 +127,10 @@ impl Seen {
 
     /// Adds the app containers in reverse order, so that the first container's reason wins.
     fn app_containers(&mut self, object: &Value) {
+        // Agents report one Ready condition per pod. Without container statuses, it stands for every container.
+        if at(object, &["status", "containerStatuses"]).is_null() && condition(object, "Ready") == "True" {
+            self.ready += list(object, &["spec", "containers"]).len();
+        }
         let mut running = false;
         for status in list(object, &["status", "containerStatuses"]).iter().rev() {
             self.restarts = self.restarts.saturating_add(number(status, &["restartCount"]));

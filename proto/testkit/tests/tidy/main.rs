@@ -1,10 +1,12 @@
 //! Checks of the repository itself: its source files, documents and set-up scripts.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod dependencies;
 mod documents;
 mod mistakes;
 mod setup;
 mod sources;
+mod workspace;
 
 /// Returns the top directory of the repository.
 fn root() -> std::path::PathBuf {

@@ -500,8 +500,8 @@ fn range<'a, T>(
     map.range((start, Bound::Unbounded)).take_while(move |(key, _)| is_there(key))
 }
 
-#[cfg(test)]
-mod tests {
+#[cfg(any(test, feature = "fixtures"))]
+mod fixtures {
     impl super::State {
         /// Lists all index entries, for comparison with a rebuilt state.
         pub(crate) fn indexes(&self) -> Vec<String> {

@@ -1,20 +1,9 @@
 //! Host reports: Node conditions and addresses, allocation around host networks, and ports published at a `hostIP`.
 
 use super::*;
-use fairlead_proto::internal::v1::{Member, RemoveMember, ReportHost, SetMember, SetMemberOverlaps};
-use fairlead_proto::v1::{HostCondition, HostConditionState, HostNetwork, HostReport};
+use fairlead_proto::internal::v1::{Member, RemoveMember, SetMember, SetMemberOverlaps};
+use fairlead_proto::v1::{HostCondition, HostConditionState, HostReport};
 use std::collections::BTreeSet;
-
-/// A report on the stream that [`World::node_up`] opens.
-pub fn report(node: &str, report: HostReport) -> command::Kind {
-    command::Kind::ReportHost(ReportHost { node: node.into(), stream: format!("uid-{node}"), report: Some(report) })
-}
-
-pub fn overlapping(networks: &[&str]) -> HostReport {
-    let network =
-        |cidr: &&str| HostNetwork { cidr: (*cidr).into(), description: "the network of eth0".into(), resolver: false };
-    HostReport { overlaps: networks.iter().map(network).collect(), ..HostReport::default() }
-}
 
 fn with_addresses(addresses: &[&str]) -> HostReport {
     HostReport { addresses: addresses.iter().map(|text| (*text).into()).collect(), ..HostReport::default() }
@@ -229,7 +218,7 @@ fn allocation_avoids_member_networks_until_removal() {
     let overlaps = overlapping(&["10.96.0.0/29"]).overlaps;
     world.run(command::Kind::SetMemberOverlaps(SetMemberOverlaps { id: 1, overlaps }));
     assert_eq!(world.run(join).outcome.effect(), WriteEffect::Unchanged);
-    laws::records(&world.snapshot);
+    invariants::records(&world.snapshot);
     let (_, message) = world.refused(create_command(at("web", "10.96.0.3")));
     assert!(message.contains(r#"10.96.0.0/29 (the network of eth0) on server "s1""#), "{message}");
     assert_eq!(exhaust(&mut world).0.len(), 7);

@@ -9,3 +9,14 @@ mod nodes;
 mod requests;
 mod services;
 mod slices;
+
+use super::*;
+use crate::fixtures::*;
+use fairlead_proto::internal::v1::{
+    Command, Delete, ExpireNode, NodeUp, Put, ReportPods, ReportedPod, SetMachineVersion, put, rejection::Code,
+};
+use fairlead_proto::v1::{
+    Condition, Container, ContainerPort, Endpoints, IntOrString, Node, Object, ObjectReference, Pod, RequestId,
+    Service, ServicePort, ServiceSpec, SliceEndpoint, SlicePort,
+};
+use std::sync::Arc;

@@ -33,8 +33,8 @@ fn retry_returns_original_outcome_and_current_object() {
     let gone = world.run_entry(namespace_entry(request("c", 1, 0), "a"));
     assert_eq!((gone.outcome.effect(), gone.object), (WriteEffect::Created, None));
     assert_eq!(world.run_entry(namespace_entry(request("c", 2, 0), "a")).outcome.effect(), WriteEffect::Created);
-    laws::records(&world.snapshot);
-    laws::replay(&world);
+    invariants::records(&world.snapshot);
+    invariants::replay(&world);
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn retry_of_evicted_write_has_unknown_outcome() {
     }
     assert_eq!(code(&world.run_entry(namespace_entry(request("c", 3, 0), "n3"))), None);
     assert_eq!(world.state().writes_of("c").count(), WRITES_PER_CLIENT);
-    laws::replay(&world);
+    invariants::replay(&world);
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn retry_from_evicted_session_has_unknown_outcome() {
     assert_eq!(retry(&snapshot, 1, seen), Some(Code::UnknownOutcome), "the client started before the dedupe floor");
     let later = snapshot.state.dedupe_floor + 1;
     assert_eq!(retry(&snapshot, 1, later), None, "a client that started after the dedupe floor is new");
-    laws::records(&snapshot);
+    invariants::records(&snapshot);
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn cluster_is_initialized_once() {
         ("first", "10.96.0.0/16", (30_000, 30_001))
     );
     assert_eq!(snapshot.state.get(&Key::new(Kind::Namespace, "", "default")).unwrap().metadata().uid, "one");
-    laws::records(&snapshot);
+    invariants::records(&snapshot);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn sets_members_and_raises_machine_version() {
     assert_eq!(world.run(version(3)).outcome.effect(), WriteEffect::Configured);
     assert_eq!(world.run(version(2)).outcome.effect(), WriteEffect::Unchanged);
     assert_eq!(world.state().machine_version(), 3);
-    laws::records(&world.snapshot);
+    invariants::records(&world.snapshot);
 }
 
 #[test]

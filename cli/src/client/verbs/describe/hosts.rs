@@ -8,8 +8,8 @@ use crate::client::jsonpath::as_text;
 use crate::client::kinds::PODS;
 use crate::client::output::{Shown, items, number, text};
 use crate::client::table::Description;
-use crate::client::table::rows::roles;
 use crate::options::duration::age;
+use fairlead_kube::table::roles;
 use jiff::{Timestamp, tz::TimeZone};
 use serde_json::Value;
 

@@ -107,9 +107,10 @@ async fn describe(session: &Session, shown: &Shown, with_events: bool) -> Result
         }
         Kind::Endpoints => endpoints::endpoints(value, &mut into),
         Kind::EndpointSlice => endpoints::slice(value, &mut into),
-        Kind::Event | Kind::Unspecified => {
+        Kind::Event => {
             return Err(Failure::local("events cannot be described; use `fairlead events`"));
         }
+        _ => head(value, &mut into),
     }
     if with_events && shown.resource.kind != Kind::Namespace && shown.resource.is_stored() {
         let key = Key::new(shown.resource.kind, text(value, "/metadata/namespace"), text(value, "/metadata/name"));
